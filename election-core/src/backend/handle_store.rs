@@ -31,6 +31,9 @@ pub struct HandleStore {
 
 impl HandleStore {
     /// Creates the store that `options` describe. If the lock file cannot be created, the store works without it.
+    ///
+    /// # Panics
+    /// May panic outside a tokio runtime.
     #[must_use]
     pub fn new(options: &SessionOptions, backend: &str) -> Self {
         let file = options.session_file();
@@ -47,7 +50,7 @@ impl HandleStore {
                     tracing::info!(target: LOG_TARGET, ?lock_dir, %error, "{message}");
                 }
             });
-            created.ok().map(Arc::new)
+            created.ok().inspect(LockFile::prune).map(Arc::new)
         });
         Self { file, lock, linger: options.lock_linger, unremoved: watch::Sender::default() }
     }

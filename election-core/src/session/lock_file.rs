@@ -13,24 +13,29 @@
 //!
 //! `docs/safety.md` states the assumption behind the proof.
 
+mod directory;
 #[cfg(test)]
 mod tests;
 
+use std::collections::HashSet;
 use std::fs::{self, DirBuilder, File, Metadata};
 use std::io::{self, Read};
 use std::mem::ManuallyDrop;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use futures::future::join_all;
-use rustix::fs::FlockOperation::{NonBlockingLockExclusive, NonBlockingLockShared};
+use rustix::fs::FlockOperation::NonBlockingLockExclusive;
 use rustix::fs::{FsWord, Mode, OFlags, flock, open, statfs};
 use rustix::process::geteuid;
 use tokio::time::sleep;
 
 use crate::util::mutex::Mutex;
 use crate::util::random::random;
+use directory::Directory;
 
 const FORMAT: u32 = 1;
 const EXTENSION: &str = "lock";
@@ -39,21 +44,14 @@ const TMPFS_MAGIC: FsWord = 0x0102_1994;
 /// The maximum number of bytes that are read from a file. Real files are less than a tenth of this size.
 const MAX_BYTES: u64 = 16 * 1024;
 
-/// The delays between attempts to lock a file. A process that was just killed holds its lock until the kernel has freed its
-/// memory, and its successor may start before that.
-const RETRY_DELAYS_MS: [u64; 3] = [100, 200, 700];
-
-/// How long the lock file of a dead process is kept if our service does not have the sessions that it lists.
-/// The sessions may have expired. But they may also belong to another cluster, and the process that uses that
-/// cluster needs the file when it restarts. The kubelet delays a restart by at most five minutes.
-const KEEP_FOR: Duration = Duration::from_secs(600);
-
-/// The maximum number of files of dead processes to keep. Each costs a request whenever a coordinator opens a
-/// session.
-const MAX_KEPT: usize = 64;
+/// When a coordinator looks for dead processes, counted from the start of its first session. A process that was just
+/// killed holds its lock until the kernel has freed its memory, and its successor may start before that.
+const SEARCH_AFTER_MS: [u64; 4] = [0, 100, 300, 1000];
 
 /// A coordinator's own lock file.
 pub(crate) struct LockFile {
+    directory: Arc<Directory>,
+    has_searched: AtomicBool,
     path: PathBuf,
     /// The format, the backend and the boot id: the start of `identity`, which all files of this backend share.
     scope: String,
@@ -68,18 +66,13 @@ pub(crate) struct LockFile {
 impl LockFile {
     /// Creates and locks a new file in this user's subdirectory of `lock_dir`.
     pub(crate) fn create(lock_dir: &Path, backend: &str) -> io::Result<Self> {
+        Self::create_in(Directory::shared(private_directory(lock_dir)?), backend)
+    }
+
+    fn create_in(directory: Arc<Directory>, backend: &str) -> io::Result<Self> {
         let boot = fs::read_to_string("/proc/sys/kernel/random/boot_id")?;
         let scope = format!("{FORMAT} {backend} {}", boot.trim());
-        let path = private_directory(lock_dir)?.join(format!("{:016x}.{EXTENSION}", random()));
-        // Prune old files here, without a session, so that they do not accumulate while the service is
-        // unreachable.
-        let files = other_files(&path);
-        if files.len() > MAX_KEPT {
-            let is_dead =
-                |path: &Path| open_other(path).is_some_and(|file| flock(file, NonBlockingLockShared).is_ok());
-            let dead = files.iter().filter(|(path, listed)| listed.len() == 0 || is_dead(path));
-            dead.skip(MAX_KEPT).for_each(|(path, _)| drop(fs::remove_file(path)));
-        }
+        let path = directory.path.join(format!("{:016x}.{EXTENSION}", random()));
         let create = OFlags::WRONLY | OFlags::CREATE | OFlags::EXCL | OFlags::CLOEXEC;
         let writer = File::from(open(&path, create, Mode::RUSR | Mode::WUSR)?);
         let locked = || {
@@ -92,7 +85,15 @@ impl LockFile {
             io::Result::Ok((identity, lock))
         };
         let (identity, lock) = locked().inspect_err(|_| drop(fs::remove_file(&path)))?;
-        Ok(Self { path, scope, identity, writer, lock: Mutex::new(Some(ManuallyDrop::new(lock))) })
+        let lock = Mutex::new(Some(ManuallyDrop::new(lock)));
+        directory.own.lock().insert(path.clone());
+        Ok(Self { directory, has_searched: AtomicBool::new(false), path, scope, identity, writer, lock })
+    }
+
+    /// Deletes surplus files in the background. This needs no session, so that files do not accumulate while the
+    /// service is unreachable.
+    pub(crate) fn prune(&self) {
+        tokio::spawn(self.directory.clone().dead_files());
     }
 
     /// Records the session handles, and how long a successor must wait. A write to a tmpfs does not block.
@@ -106,48 +107,57 @@ impl LockFile {
     pub(crate) fn delete(&self) {
         let _ = fs::remove_file(&self.path);
         drop(self.lock.lock().take().map(ManuallyDrop::into_inner));
+        self.directory.own.lock().remove(&self.path);
     }
 
     /// Calls `revoke` for each session of a dead process, and deletes the files that are no longer needed. `revoke` returns
-    /// whether it has found and ended the session.
+    /// whether it has found and ended the session. Once a call has completed, later calls do nothing.
     pub(crate) async fn end_dead_sessions<F: Future<Output = bool>>(&self, revoke: impl Fn(String) -> F) {
+        if self.has_searched.load(Ordering::SeqCst) {
+            return;
+        }
         let revoke = &revoke;
-        let files = other_files(&self.path).into_iter().map(|(path, listed)| async move {
-            // Do not lock an empty file: its owner may have just created it, and be about to lock it.
-            if listed.len() > 0 {
-                let Some(file) = lock_if_dead(&path).await else { return };
-                if let Some((wait, handles)) = self.read(file) {
-                    // An action that the leader checked just before its death may still be in progress.
-                    sleep(wait).await;
-                    let found = join_all(handles.into_iter().map(revoke)).await;
-                    if found.is_empty() || found.contains(&true) {
-                        return drop(fs::remove_file(&path));
-                    }
-                }
-            }
-            let age = listed.modified().ok().and_then(|written| written.elapsed().ok());
-            if age > Some(KEEP_FOR) {
-                let _ = fs::remove_file(&path);
-            }
+        let seen = &Mutex::new(HashSet::new());
+        let searches = SEARCH_AFTER_MS.map(|after| async move {
+            sleep(Duration::from_millis(after)).await;
+            let mut files = self.directory.clone().dead_files().await;
+            files.retain(|file| seen.lock().insert(file.path.clone()));
+            join_all(files.iter().map(|file| file.end_sessions(&self.scope, revoke))).await;
         });
-        join_all(files).await;
+        join_all(searches).await;
+        self.has_searched.store(true, Ordering::SeqCst);
     }
+}
 
-    /// Returns the wait time and the session handles from a locked file. Returns `None` if the file is
-    /// corrupt, is a copy, is not private to this user, or belongs to another backend or boot.
-    fn read(&self, file: File) -> Option<(Duration, Vec<String>)> {
+/// What the owner of a file has recorded.
+struct Contents {
+    identity: String,
+    wait: Duration,
+    handles: Vec<String>,
+    /// Describes the file from which the other fields were read.
+    metadata: Metadata,
+}
+
+impl Contents {
+    /// Reads a locked file. Returns `None` if the file is corrupt, or is not private to this user.
+    fn read(file: File) -> Option<Self> {
         let metadata = file.metadata().ok().filter(is_private)?;
         let mut bytes = Vec::new();
         file.take(MAX_BYTES).read_to_end(&mut bytes).ok()?;
         let text = String::from_utf8_lossy(&bytes);
         let (checksum, line) = text.split_once('\n')?.0.split_once(' ')?;
-        let mut fields = line.split('\t');
-        if checksum.parse() != Ok(crc32fast::hash(line.as_bytes()))
-            || fields.next()? != identity(&self.scope, &metadata)
-        {
+        if checksum.parse() != Ok(crc32fast::hash(line.as_bytes())) {
             return None;
         }
-        Some((Duration::from_nanos(fields.next()?.parse().ok()?), fields.map(Into::into).collect()))
+        let mut fields = line.split('\t');
+        let identity = fields.next()?.to_owned();
+        let wait = Duration::from_nanos(fields.next()?.parse().ok()?);
+        Some(Self { identity, wait, handles: fields.map(Into::into).collect(), metadata })
+    }
+
+    /// Returns `false` if the file is a copy, or belongs to another backend or boot.
+    fn is_in(&self, scope: &str) -> bool {
+        self.identity == identity(scope, &self.metadata)
     }
 }
 
@@ -166,21 +176,6 @@ fn private_directory(lock_dir: &Path) -> io::Result<PathBuf> {
     Ok(directory)
 }
 
-/// Lists the other lock files in the directory of `own`, most recently written first.
-fn other_files(own: &Path) -> Vec<(PathBuf, Metadata)> {
-    let entries =
-        own.parent().and_then(|directory| fs::read_dir(directory).ok()).into_iter().flatten().flatten();
-    let mut files: Vec<_> = entries.filter_map(|it| Some((it.path(), it.metadata().ok()?))).collect();
-    files.retain(|(path, _)| path != own && path.extension() == Some(EXTENSION.as_ref()));
-    files.sort_by_key(|(_, listed)| std::cmp::Reverse(listed.modified().ok()));
-    files
-}
-
-fn open_other(path: &Path) -> Option<File> {
-    let flags = OFlags::RDONLY | OFlags::NOFOLLOW | OFlags::NONBLOCK | OFlags::CLOEXEC;
-    open(path, flags, Mode::empty()).ok().map(File::from)
-}
-
 fn is_private(metadata: &Metadata) -> bool {
     metadata.uid() == geteuid().as_raw() && metadata.mode().trailing_zeros() >= 6
 }
@@ -193,18 +188,4 @@ fn identity(scope: &str, file: &Metadata) -> String {
 fn write(file: &File, identity: &str, wait: Duration, handles: &[String]) -> io::Result<()> {
     let line = handles.iter().fold(format!("{identity}\t{}", wait.as_nanos()), |line, it| line + "\t" + it);
     file.write_all_at(format!("{} {line}\n", crc32fast::hash(line.as_bytes())).as_bytes(), 0)
-}
-
-/// Opens and locks a file, unless its owner is alive and still holds the exclusive lock. This takes a shared
-/// lock. Otherwise a second process that checks the same file would attribute our lock to a live
-/// owner.
-async fn lock_if_dead(path: &Path) -> Option<File> {
-    let mut delays = RETRY_DELAYS_MS.into_iter();
-    loop {
-        if let Some(file) = Some(open_other(path)?).filter(|file| flock(file, NonBlockingLockShared).is_ok())
-        {
-            return Some(file);
-        }
-        sleep(Duration::from_millis(delays.next()?)).await;
-    }
 }

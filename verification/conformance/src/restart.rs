@@ -21,6 +21,8 @@ fn unlock(file: &Path) {
     let script = r#"for fd in /proc/$$/fd/*; do [ "$fd" -ef "$0" ] && exec flock -u "${fd##*/}"; done"#;
     let unlocked = Command::new("sh").args(["-c", script]).arg(file).status();
     assert!(unlocked.expect("a shell").success(), "the child has not inherited the lock");
+    // The simulated processes share one real process, which skips the names of its own files.
+    fs::rename(file, file.with_file_name("crashed.lock")).expect("a lock file");
 }
 
 /// Processes that start after a crash end the crashed leader's session long before its TTL. They leave the session of a live

@@ -6,6 +6,7 @@ use fork::{Fork, fork, waitpid};
 use tempfile::TempDir;
 use tokio::time::Instant;
 
+use super::directory::MAX_KEPT;
 use super::*;
 
 const WAIT: Duration = Duration::from_secs(3);
@@ -19,7 +20,8 @@ impl Host {
     }
 
     fn process(&self, handle: &str) -> LockFile {
-        let file = LockFile::create(self.0.path(), "test").unwrap();
+        let directory = Directory::new(private_directory(self.0.path()).unwrap());
+        let file = LockFile::create_in(directory, "test").unwrap();
         file.record(WAIT, &[handle.into()]);
         file
     }
@@ -123,6 +125,39 @@ async fn files_of_other_clusters_are_kept_but_do_not_accumulate() {
     (0..MAX_KEPT * 2).for_each(|_| drop(host.dead_process("foreign")));
     host.restart().await;
     assert_eq!(host.files(), MAX_KEPT + 1);
+}
+
+#[tokio::test(start_paused = true)]
+async fn many_coordinators_share_one_search_and_do_not_repeat_it_after_an_outage() {
+    const OTHERS: usize = 3;
+    let host = Host::new();
+    let _others: Vec<_> = (0..OTHERS).map(|_| host.process("alive")).collect();
+    host.dead_process("dead");
+    let coordinators: Vec<_> = (0..50).map(|_| LockFile::create(host.0.path(), "test").unwrap()).collect();
+    let revoked = Mutex::new(Vec::new());
+    let revoke = |handle: String| {
+        revoked.lock().push(handle);
+        async { true }
+    };
+    // Each round is a new session of every coordinator.
+    for _ in 0..2 {
+        join_all(coordinators.iter().map(|coordinator| coordinator.end_dead_sessions(revoke))).await;
+        let probes = coordinators[0].directory.probes.load(Ordering::SeqCst);
+        assert_eq!(probes, OTHERS * SEARCH_AFTER_MS.len() + 1);
+        assert_eq!(*revoked.lock(), ["dead"]);
+    }
+    coordinators.iter().for_each(LockFile::delete);
+}
+
+#[tokio::test(start_paused = true)]
+async fn the_next_session_completes_an_interrupted_search() {
+    let host = Host::new();
+    let dead = host.dead_process("dead");
+    let successor = host.process("successor");
+    let during_outage = successor.end_dead_sessions(|_| std::future::pending());
+    tokio::time::timeout(WAIT * 2, during_outage).await.unwrap_err();
+    successor.end_dead_sessions(|_| async { true }).await;
+    assert!(!dead.exists());
 }
 
 #[test]

@@ -10,6 +10,8 @@ impl LockFile {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    pub(crate) fn prune(&self) {}
+
     pub(crate) fn record(&self, _: Duration, _: &[String]) {}
 
     pub(crate) fn delete(&self) {}
