@@ -131,13 +131,14 @@ impl<S: SessionService> SessionTask<S> {
         if let (Ok(()), Some(file), Some(timing)) = (&outcome, &self.handles.file, stored) {
             file.remove(&timing).await;
         }
-        // Keep the lock file if any session is not confirmed to have ended, so that the next process can end
-        // it.
-        if let Some(lock) = &self.handles.lock
-            && outcome.is_ok()
-            && self.handles.unremoved.borrow().is_empty()
-        {
-            lock.delete();
+        // All leaderships have ended, and `finish` has waited for the margin. Keep the lock file if any session is
+        // not confirmed to have ended, so that the next coordinator can end it.
+        if let Some(lock) = &self.handles.lock {
+            if outcome.is_ok() && self.handles.unremoved.borrow().is_empty() {
+                lock.delete();
+            } else {
+                lock.release();
+            }
         }
         self.service.stop().await;
         self.phase.send_replace(Phase::Closed(Some(outcome)));

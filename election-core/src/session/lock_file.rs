@@ -58,7 +58,7 @@ pub(crate) struct LockFile {
     identity: String,
     writer: File,
     /// The read-only descriptor that holds the lock, and that child processes inherit. Only
-    /// [`delete`](Self::delete) closes the descriptor. If the session task ends without calling `delete`, a
+    /// [`release`](Self::release) closes the descriptor. If the session task ends without calling `release`, a
     /// leadership may still be valid, so the lock is held until the process exits.
     lock: Mutex<Option<ManuallyDrop<File>>>,
 }
@@ -106,6 +106,12 @@ impl LockFile {
     /// Deletes the file and releases the lock. Call this only after the service has confirmed the end of all sessions.
     pub(crate) fn delete(&self) {
         let _ = fs::remove_file(&self.path);
+        self.release();
+    }
+
+    /// Releases the lock but keeps the file, so that the next coordinator ends the recorded sessions. Call this only
+    /// after all leaderships have ended.
+    pub(crate) fn release(&self) {
         drop(self.lock.lock().take().map(ManuallyDrop::into_inner));
         self.directory.own.lock().remove(&self.path);
     }

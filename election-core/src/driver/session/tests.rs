@@ -203,6 +203,36 @@ async fn close_ends_the_claims_first_and_reports_to_every_caller() {
     assert_eq!(refused.kind(), ErrorKind::Closed);
 }
 
+#[cfg(target_os = "linux")]
+#[tokio::test(start_paused = true)]
+async fn an_unconfirmed_close_releases_its_descriptors_after_the_margin_and_keeps_the_lock_file() {
+    use std::fs;
+
+    use crate::session::options::{SessionOptions, SessionOptionsExt};
+
+    let lock_dir = tempfile::tempdir_in("/dev/shm").unwrap();
+    let open_files = || {
+        let descriptors = fs::read_dir("/proc/self/fd").unwrap().flatten();
+        let paths = descriptors.filter_map(|descriptor| fs::read_link(descriptor.path()).ok());
+        let lock_files = paths.filter(|path| path.extension() == Some("lock".as_ref()));
+        lock_files.filter(|path| path.starts_with(lock_dir.path())).collect::<Vec<_>>()
+    };
+    let service = Service::new();
+    let options =
+        SessionOptions { lock_dir: Some(lock_dir.path().into()), ..SessionOptions::new(TTL, TIMEOUT) };
+    let handles = HandleStore::new(&options, "test");
+    let sessions = Sessions::spawn(Arc::new(service.clone()), TIMEOUT, handles, Arc::default());
+    let session = sessions.current(Operation::Campaign).await.unwrap();
+    session.0.leadership_began();
+    let held = open_files();
+    *service.error.lock().unwrap() = Some(ErrorKind::Unavailable);
+    time::timeout(session.0.timing().margin / 2, sessions.close()).await.unwrap_err();
+    assert_eq!(open_files(), held, "SAFETY BROKEN: the lock was released within the margin");
+    sessions.close().await.unwrap_err();
+    assert!(open_files().is_empty(), "still open: {:?}", open_files());
+    assert!(held[0].exists());
+}
+
 #[tokio::test(start_paused = true)]
 async fn a_dropped_coordinator_closes_its_session() {
     let service = Service::new();

@@ -16,5 +16,7 @@ impl LockFile {
 
     pub(crate) fn delete(&self) {}
 
+    pub(crate) fn release(&self) {}
+
     pub(crate) async fn end_dead_sessions<F>(&self, _: impl Fn(String) -> F) {}
 }
