@@ -5,13 +5,14 @@ use std::{
     ffi::OsString,
     os::unix::fs::MetadataExt,
     path::{self, Path, PathBuf},
+    process,
     time::Duration,
 };
 
 use anyhow::{Result, ensure};
 use clap::Args;
 use election_core::{
-    backend::url,
+    backend::{LockHolder, url},
     session_file::{self, SessionFile},
 };
 use rustix::process::Signal;
@@ -25,6 +26,7 @@ use crate::{
         children::{Children, exit_code},
         dead_session::{NOT_FOUND, Outcome, Proof, SessionFiles},
         exec::Exec,
+        held_locks::HeldLocks,
         runtime_dir::RuntimeDir,
         signals::Signals,
     },
@@ -90,7 +92,15 @@ impl Revoke {
         };
         let mut children = Children::adopt()?;
         let (files, bystanders) = (files(path.clone(), global)?, children.bystanders());
-        children.start(Exec::command(&self.command, global).env(session_file::VARIABLE, &path))?;
+        let locks = self.hold_locks();
+        let mut command = Exec::command(&self.command, global);
+        command.env(session_file::VARIABLE, &path);
+        match &locks {
+            Some(locks) => command.env(LockHolder::VARIABLE, locks.holder.encode()),
+            // An outer `elect revoke` does not know our `--linger`.
+            None => command.env_remove(LockHolder::VARIABLE),
+        };
+        children.start(&mut command)?;
         let code = tokio::select! {
             biased;
             code = supervise(&mut children, signals) => code,
@@ -112,6 +122,17 @@ impl Revoke {
             () = interrupted => tracing::warn!("interrupted by a signal: the session is left to expire after its TTL"),
         }
         Ok(code)
+    }
+
+    /// Only the death of PID 1 proves that all descendants are dead, so no other process holds the service's locks.
+    fn hold_locks(&self) -> Option<HeldLocks> {
+        if process::id() != 1 {
+            return None;
+        }
+        let locks = HeldLocks::listen(self.linger.unwrap_or_default()).inspect_err(|error| {
+            tracing::warn!("cannot hold the service's locks, so a restart of the container will wait for the TTL: {error:#}")
+        });
+        locks.ok()
     }
 
     async fn after_unit(&self, file: &Path, global: &Global) -> Result<u8> {

@@ -20,6 +20,7 @@ pub(crate) mod duty;
 pub(crate) mod ended;
 pub(crate) mod exec;
 pub(crate) mod grace;
+pub(crate) mod held_locks;
 pub(crate) mod input;
 mod procfs;
 pub(crate) mod running;

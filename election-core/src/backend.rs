@@ -67,7 +67,7 @@ pub use credentials::crypto_provider;
 pub use credentials::{Credentials, Secret, Secrets};
 pub use drift::{pad_for_drift, time_left};
 pub use feed::{LeaderFeed, ReadTicket};
-pub use handle_store::HandleStore;
+pub use handle_store::{HandleStore, LockHolder};
 pub use leader_record::leader_record;
 pub use limiter::{RequestLimiter, RequestPermit};
 pub use mailbox::{MAX_REQUEST_BYTES, Mailbox};

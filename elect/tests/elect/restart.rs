@@ -11,12 +11,18 @@ use tokio::time::sleep;
 use crate::{
     run::wrapped,
     supervised::{child_of, death_of, send, service},
-    support::{PATIENCE, Running, Site},
+    support::{ELECT, PATIENCE, Running, Site},
 };
 
 /// Arguments for `env` that start a command with the default settings, as PID 1 of a new PID namespace.
 const CONTAINER: [&str; 6] =
     ["-uELECT_LOCK_DIR", "-uELECT_SESSION_FILE", "unshare", "-pf", "--kill-child", "--mount-proc"];
+
+/// Like [`CONTAINER`], but with `elect revoke` as PID 1. Its temporary files are in the test's directory, because a
+/// killed process cannot remove them.
+fn revoke_container(options: &[&'static str]) -> Vec<&'static str> {
+    [&CONTAINER[..], &["env", "TMPDIR=.", ELECT, "revoke"], options, &["--"]].concat()
+}
 
 /// A URL whose sessions cannot expire during a test.
 fn url_with_default_linger(site: &Site) -> String {
@@ -116,4 +122,36 @@ async fn a_restarted_elect_container_waits_for_the_work_of_its_predecessor() -> 
         assert!(Instant::now() >= killed + Duration::from_secs(1), "SAFETY BROKEN: {command:?}");
     }
     Ok(())
+}
+
+#[tokio::test]
+async fn a_restarted_elect_revoke_container_ends_the_session_after_its_linger() -> Result<()> {
+    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let container = revoke_container(&["--linger", "2s"]);
+    let first = service(&site, &url(&site), "a", &container)?;
+    let leader = next_leader(&site, None).await?;
+    let killed = Instant::now();
+    first.kill()?;
+    let _restarted = service(&site, &url(&site), "a", &container)?;
+    next_leader(&site, leader).await?;
+    assert!(Instant::now() >= killed + Duration::from_secs(2), "SAFETY BROKEN: it did not wait for --linger");
+    Ok(())
+}
+
+/// The service is dead, but the paused `elect revoke` has not yet killed the service's descendants.
+#[tokio::test]
+async fn the_session_of_a_dead_service_stays_until_its_elect_revoke_container_is_dead() -> Result<()> {
+    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let container = revoke_container(&[]);
+    let first = service(&site, &url(&site), "a", &container)?;
+    let leader = next_leader(&site, None).await?;
+    let elect = child_of(first.id())?;
+    let dead = child_of(elect)?;
+    send(elect, Signal::STOP)?;
+    send(dead, Signal::KILL)?;
+    death_of(&[dead]).await?;
+    let _standby = harmless_successor(&site, leader).await?;
+    first.kill()?;
+    let _restarted = service(&site, &url(&site), "a", &container)?;
+    next_leader(&site, leader).await.map(drop)
 }

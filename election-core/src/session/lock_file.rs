@@ -19,8 +19,9 @@ mod tests;
 
 use std::collections::HashSet;
 use std::fs::{self, DirBuilder, File, Metadata};
-use std::io::{self, Read};
-use std::mem::ManuallyDrop;
+use std::io::{self, IoSlice, Read};
+use std::mem::{ManuallyDrop, MaybeUninit};
+use std::os::fd::AsFd;
 use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
@@ -30,6 +31,10 @@ use std::time::Duration;
 use futures::future::join_all;
 use rustix::fs::FlockOperation::NonBlockingLockExclusive;
 use rustix::fs::{FsWord, Mode, OFlags, flock, open, statfs};
+use rustix::net::{
+    self, AddressFamily, SendAncillaryBuffer, SendAncillaryMessage, SendFlags, SocketAddrUnix, SocketFlags,
+    SocketType,
+};
 use rustix::process::geteuid;
 use tokio::time::sleep;
 
@@ -88,6 +93,23 @@ impl LockFile {
         let lock = Mutex::new(Some(ManuallyDrop::new(lock)));
         directory.own.lock().insert(path.clone());
         Ok(Self { directory, has_searched: AtomicBool::new(false), path, scope, identity, writer, lock })
+    }
+
+    /// Sends the locked descriptor to the process that listens on `socket`, which then holds the lock too. Never blocks.
+    pub(crate) fn share_with(&self, socket: &Path) -> io::Result<()> {
+        let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
+        let connection = net::socket_with(AddressFamily::UNIX, SocketType::STREAM, flags, None)?;
+        net::connect(&connection, &SocketAddrUnix::new(socket)?)?;
+        let lock = self.lock.lock();
+        let descriptors = [lock.as_ref().ok_or(io::ErrorKind::NotFound)?.as_fd()];
+        let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(1))];
+        let mut control = SendAncillaryBuffer::new(&mut space);
+        if !control.push(SendAncillaryMessage::ScmRights(&descriptors)) {
+            return Err(io::Error::other("the descriptor does not fit into the message"));
+        }
+        // A stream socket sends descriptors only together with data.
+        net::sendmsg(&connection, &[IoSlice::new(&[0])], &mut control, SendFlags::NOSIGNAL)?;
+        Ok(())
     }
 
     /// Deletes surplus files in the background. This needs no session, so that files do not accumulate while the

@@ -45,7 +45,7 @@ pub struct SessionOptions {
     /// The directory must be an absolute path on a tmpfs. The files are created in its subdirectory
     /// `election-UID`. If they cannot be created, or on another operating system, failover waits for the TTL
     /// and no error is returned. The same applies to a process with a [session file](Self::file), unless the
-    /// process is PID 1.
+    /// process is PID 1, or runs under an `elect revoke` that is PID 1.
     ///
     /// **Every process that acts for the leader must hold the lock.** Child processes that are started after `connect` inherit
     /// it as a file descriptor. Disable lock files if a process that outlives this one can still be doing the leader's work

@@ -1,4 +1,5 @@
 use std::os::unix::fs::{PermissionsExt, chown, symlink};
+use std::os::unix::net::UnixListener;
 use std::process::Command;
 use std::time::SystemTime;
 
@@ -103,13 +104,29 @@ async fn a_child_keeps_the_lock_and_a_fork_does_not_release_it() {
     assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: a fork has released the lock");
 
     let mut orphan = Command::new("sleep").arg("60").spawn().unwrap();
-    drop(parent.lock.lock().take().map(ManuallyDrop::into_inner));
+    parent.release();
     let revoked = host.restart().await;
     orphan.kill().and_then(|()| orphan.wait()).unwrap();
     assert_eq!(revoked, [""; 0], "SAFETY BROKEN: the orphan was still running");
     // Wait for the children of concurrent tests too.
     File::open(&parent.path).unwrap().lock_shared().unwrap();
     assert_eq!(host.restart().await, ["parent"]);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_shared_lock_is_held_until_the_listener_is_closed() {
+    let host = Host::new();
+    let service = host.process("service");
+    let socket = host.0.path().join("socket");
+    service.share_with(&socket).unwrap_err();
+    let listener = UnixListener::bind(&socket).unwrap();
+    service.share_with(&socket).unwrap();
+    service.release();
+    assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: the listener was still open");
+    drop(listener);
+    // Wait for the children of concurrent tests too.
+    File::open(&service.path).unwrap().lock_shared().unwrap();
+    assert_eq!(host.restart().await, ["service"]);
 }
 
 #[tokio::test(start_paused = true)]

@@ -10,6 +10,10 @@ impl LockFile {
         Err(io::ErrorKind::Unsupported.into())
     }
 
+    pub(crate) fn share_with(&self, _: &Path) -> io::Result<()> {
+        Err(io::ErrorKind::Unsupported.into())
+    }
+
     pub(crate) fn prune(&self) {}
 
     pub(crate) fn record(&self, _: Duration, _: &[String]) {}
