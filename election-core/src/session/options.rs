@@ -49,7 +49,8 @@ pub struct SessionOptions {
     ///
     /// **Every process that acts for the leader must hold the lock.** Child processes that are started after `connect` inherit
     /// it as a file descriptor. Disable lock files if a process that outlives this one can still be doing the leader's work
-    /// without that descriptor: for example, a child that closes inherited descriptors, or a sidecar that trusts your deadline.
+    /// without that descriptor: for example, a child that closes inherited descriptors, as `ssh` does, or a sidecar that
+    /// trusts your deadline.
     pub lock_dir: Option<PathBuf>,
     /// If this process crashes, the next process on the same host ends its sessions. That successor first
     /// waits for the [margin](Self::margin) plus `lock_linger`. Set this to the longest time for which a
