@@ -4,12 +4,14 @@
 #![doc = include_str!("proof.md")]
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use election_core::backend::{Mutex, RequestLimiter, RequestPermit, Retry, SessionState};
 use election_core::clock::{BootClock, Clock, Instant};
 use election_core::{Error, ErrorKind, Loss, Operation, Result, Timing};
 use futures::FutureExt;
+use futures::future::join;
 use tokio::sync::watch;
 use tokio::time::{interval, sleep};
 use zookeeper_client as zk;
@@ -77,13 +79,16 @@ pub(crate) async fn close(session: Arc<Session>) -> Result<()> {
     // servers have ended the session.
     let given_up = session.last_renewal().answered + session.timing.ttl * 7 / 5;
     let clock = session.state.clock().clone();
+    // The client can close only the session that it has now. If that is a replacement, report a failure, so that
+    // the coordinator deletes the original session's records through its next session.
+    let was_replaced = session.was_replaced.load(Ordering::Relaxed);
     drop(session);
     let mut state = states.state();
     while !state.is_terminated() {
         state = states.changed().await;
     }
     let confirmed = state == zk::SessionState::Expired && clock.now() < given_up;
-    if confirmed || state == zk::SessionState::Closed {
+    if !was_replaced && (confirmed || state == zk::SessionState::Closed) {
         return Ok(());
     }
     Err(Error::new(ErrorKind::Unavailable, Operation::Close).with_message(
@@ -124,6 +129,10 @@ pub struct Session {
     /// Whether a renewal is in progress. Other requests then wait, because a renewal consists of two or more
     /// sequential requests, each of which would otherwise queue behind a new backlog.
     renewing: watch::Sender<bool>,
+    /// The last connection that is known to belong to this session: see [`check_resumed`](Self::check_resumed).
+    checked: Mutex<Option<Connection>>,
+    /// Whether a server has given the client another session in place of this one.
+    was_replaced: AtomicBool,
 }
 
 impl AsRef<Arc<SessionState>> for Session {
@@ -184,6 +193,7 @@ impl Session {
         let timing = config.timing(client.session_timeout());
         let heartbeat = znode_name::heartbeat(&config.root, client.session_id().0);
         let chroot = client.path().trim_end_matches('/').len();
+        let connection = Connection(client.state_watcher());
         Self {
             client,
             state: SessionState::new(Arc::new(BootClock), timing, opening.sent),
@@ -201,6 +211,8 @@ impl Session {
             checkpointing: Arc::default(),
             observing: RequestLimiter::default(),
             renewing: watch::Sender::new(false),
+            checked: Mutex::new(Some(connection)),
+            was_replaced: AtomicBool::new(false),
         }
     }
 
@@ -277,8 +289,45 @@ impl Session {
         if clock.now().saturating_duration_since(sent) > self.timing.ttl / 16 {
             self.client.sync(&self.heartbeat).await?;
         }
-        self.write_heartbeat().await?;
+        let written = self.write_heartbeat().await?;
+        self.check_resumed(written).await?;
         Ok(Committed { sent, answered: clock.now() })
+    }
+
+    /// Checks that the heartbeat write with the zxid `written` was made by this session. Sends requests only if
+    /// the client has reconnected since the last check.
+    ///
+    /// ZooKeeper answers a reconnect by resuming the session or by reporting its expiry. Some other servers open a new
+    /// session instead. The client accepts that session silently, and `session_id` still returns the old id.
+    /// The client never returns to an earlier session, so a check after the write also covers the write.
+    async fn check_resumed(&self, written: i64) -> Result<(), zk::Error> {
+        if self.checked.lock().as_mut().is_some_and(Connection::is_unbroken) {
+            return Ok(());
+        }
+        // `is_unbroken` reports a reconnect only once, so the next renewal must not rely on it if this check fails.
+        *self.checked.lock() = None;
+        let connection = self.connection();
+        // The server lists only the ephemeral znodes of the session that the connection belongs to.
+        let listed = self.client.list_ephemerals(&self.heartbeat);
+        let (listed, stat) = join(listed, self.client.check_stat(&self.heartbeat)).await;
+        let is_listed = listed?.contains(&self.heartbeat);
+        // The list is conclusive only if the same znode has existed from the write until after the listing.
+        let Some(stat) = stat?.filter(|stat| stat.czxid <= written) else {
+            let why = format!("another client has deleted the heartbeat znode {}", self.heartbeat);
+            return Err(zk::Error::UnexpectedError(why));
+        };
+        if is_listed && stat.ephemeral_owner == self.client.session_id().0 {
+            *self.checked.lock() = Some(connection);
+            return Ok(());
+        }
+        tracing::warn!(
+            session = %self.client.session_id(), heartbeat = self.heartbeat.as_str(),
+            "ending the session and its leaderships: the connection no longer owns the session's heartbeat znode, so the \
+             server has answered a reconnect with a new session. Use Apache ZooKeeper: servers that cannot resume a \
+             session, such as ClickHouse Keeper, are not supported"
+        );
+        self.was_replaced.store(true, Ordering::Relaxed);
+        Err(zk::Error::SessionExpired)
     }
 
     /// Polls the records of the leaders that have no watch, and ends each leadership whose record is gone:
