@@ -7,6 +7,9 @@ use zookeeper_client as zk;
 /// The name of this backend in errors and in [`Coordinator::backend_name`](election_core::Coordinator::backend_name).
 pub(crate) const BACKEND: &str = "zk";
 
+/// ZooKeeper's error code `EphemeralOnLocalSession`, for which the client has no variant.
+const EPHEMERAL_ON_LOCAL_SESSION: i32 = -120;
+
 /// Creates a configuration error tagged with this backend.
 pub(crate) fn invalid(message: impl Into<String>) -> Error {
     Error::invalid_config(message).with_backend(BACKEND)
@@ -39,6 +42,10 @@ impl From<ClientError> for Error {
             }
             zk::Error::Unimplemented => base.with_message("the server is too old: this request needs ZooKeeper 3.6 or later"),
             zk::Error::NotReadOnly => base.with_message("the server is read-only because it has no quorum"),
+            zk::Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION) => base.with_message(
+                "the server refuses to create ephemeral znodes on a local session (`EphemeralOnLocalSession`): set \
+                 `localSessionsUpgradingEnabled=true` or `localSessionsEnabled=false` on all servers",
+            ),
             _ => base,
         };
         base.with_source(error)
@@ -53,6 +60,7 @@ pub(crate) fn kind(error: &zk::Error) -> ErrorKind {
         E::NoHosts | E::ConnectionLoss | E::Throttled | E::NotReadOnly | E::Custom(_) => {
             ErrorKind::Unavailable
         }
+        E::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION) => ErrorKind::InvalidConfig,
         // A problem with one server or a proxy. The next connection may work.
         E::UnmarshalError { .. }
         | E::UnexpectedError(_)
@@ -108,6 +116,7 @@ mod tests {
             (E::UnmarshalError { entity: "stat", reason: &"short" }, ErrorKind::Unavailable),
             (E::UnexpectedError("odd".into()), ErrorKind::Unavailable),
             (E::UnexpectedErrorCode(-42), ErrorKind::Unavailable),
+            (E::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION), ErrorKind::InvalidConfig),
             (E::NoNode, ErrorKind::Unexpected),
             (E::NodeExists, ErrorKind::Unexpected),
             (E::NotEmpty, ErrorKind::Unexpected),

@@ -96,6 +96,17 @@ async fn a_root_that_cannot_be_created_is_reported() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn local_sessions_that_cannot_be_upgraded_are_reported() {
+    // Local sessions are a feature of ensembles.
+    let options = ZkOptions::new().nodes(2).line("localSessionsEnabled=true");
+    let Some(zk) = start_with(options.line("localSessionsUpgradingEnabled=false")).await else { return };
+    let url = format!("zk://{}?ttl=20s&timeout=20s", zk.authority());
+    let error = within("the refusal", try_open(&url)).await.unwrap_err();
+    assert_error(&error, ErrorKind::InvalidConfig, "EphemeralOnLocalSession");
+    assert_error(&error, ErrorKind::InvalidConfig, "`localSessionsUpgradingEnabled=true`");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn misconfigured_servers_are_skipped() {
     // One server requires credentials, unlike the rest of its ensemble, and one endpoint is not ZooKeeper.
     let options = ZkOptions::new().nodes(3).tick(Duration::from_millis(500));
