@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | coordinator | a client with one session; when the session ends, a new client opens the next session |
 //! | session | a session; committed writes to its heartbeat znode, `<root>/.sessions/<session id>`, prove that it is alive |
-//! | election | the znode `<root>/<election>` |
+//! | election | the persistent znode `<root>/<election>`, which the library never deletes |
 //! | candidacy, record | an ephemeral sequential child, `_c_<guid>-<id>,y[,<attributes>]-latch-<sequence>`, with the candidate's value; `y` means that the candidate accepts requests to step down or requeue |
 //! | queue | the children in sequence order; each candidate watches its predecessor |
 //! | leadership | the first child, for as long as the heartbeat writes prove that its session is alive |

@@ -109,6 +109,24 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_election_keeps_its_znode_until_an_administrator_deletes_it() {
+    let Some(zk) = single().await else { return };
+    let admin = zk.admin().await.unwrap();
+    let path = format!("{ROOT}/retired");
+    let coordinator = connect(&zk.authority(), 20_000).await;
+    let leader = campaign(&elector(&coordinator, "retired"), "a").await;
+    let token = leader.token();
+    assert_eq!(admin.client().delete(&path, None).await, Err(zookeeper_client::Error::NotEmpty));
+    leader.resign().await.unwrap();
+    coordinator.close().await.unwrap();
+    assert!(admin.delete(&path).await.unwrap(), "the election's znode was already gone");
+
+    let coordinator = connect(&zk.authority(), 20_000).await;
+    let leader = campaign(&elector(&coordinator, "retired"), "a").await;
+    assert!(leader.token() > token, "SAFETY BROKEN: tokens out of order");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_grow_when_the_election_is_removed_and_created_again() {
     let Some(zk) = single().await else { return };
     let admin = zk.admin().await.unwrap();
