@@ -13,7 +13,7 @@ use zookeeper_client as zk;
 
 use crate::config::{Clients, Config, SYNTAX};
 use crate::connector::Connector;
-use crate::diagnosis::{connect_timeout_error, is_slow};
+use crate::diagnosis::{connect_timeout_error, is_slow, log_outage};
 use crate::ensemble_check::EnsembleCheck;
 use crate::error::{ClientError, invalid, is_transient};
 use crate::session::{Committed, Session};
@@ -39,6 +39,8 @@ pub(crate) struct SessionFactory {
     /// granted instead.
     ttl: Duration,
     ensemble: EnsembleCheck,
+    /// Whether a session was opened since the last outage was diagnosed. If so, a failure begins a new outage.
+    was_reachable: bool,
 }
 
 /// A connected client. `opening` records when its session was requested and when the response arrived.
@@ -69,6 +71,7 @@ impl SessionFactory {
             credentials,
             provided,
             ensemble: EnsembleCheck::default(),
+            was_reachable: false,
         })
     }
 
@@ -161,6 +164,7 @@ impl SessionFactory {
             let error = match opened {
                 Ok(session) => {
                     self.ensemble.verify(connector, &session).await?;
+                    self.was_reachable = true;
                     return Ok(session);
                 }
                 Err(error) => error,
@@ -173,6 +177,11 @@ impl SessionFactory {
                 if Instant::now() < deadline {
                     continue;
                 }
+            }
+            if std::mem::take(&mut self.was_reachable) {
+                // Log the cause now, because a short outage is over before the connect timeout reports it. Do so
+                // in the background, because diagnosing a silent server would delay the next attempt.
+                tokio::spawn(log_outage(connector.clone()));
             }
             let delay = backoff.next_delay();
             if Instant::now() + delay >= deadline {

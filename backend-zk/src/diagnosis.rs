@@ -1,8 +1,10 @@
 //! Diagnoses why no session can be opened, because the client library does not report the reason.
 
+use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use election_core::backend::should_log;
 use election_core::clock::rounded;
 use election_core::{Error, ErrorKind, Operation};
 use futures::future::join_all;
@@ -82,15 +84,7 @@ pub(crate) async fn connect_timeout_error(
     error: Option<Error>,
 ) -> Error {
     let config = &connector.config;
-    // Wait longer than the client does by default, to distinguish a slow server from an unresponsive one.
-    let patience = DIAGNOSIS_TIMEOUT.max(config.session.timeout * 3 / 4);
-    let found = join_all(config.servers.iter().map(async |server| {
-        let found = timeout(patience, diagnose(connector, server)).await;
-        let found =
-            found.unwrap_or(Finding::Other(format!("does not answer within {:?}", rounded(patience))));
-        (format!("{server} {found}"), found)
-    }));
-    let (lines, found): (Vec<String>, Vec<Finding>) = found.await.into_iter().unzip();
+    let (lines, found) = diagnose_all(connector).await;
     let all_refuse = found.iter().all(|found| matches!(found, Finding::HandshakeFailed(_)));
     let diagnosis = Diagnosis {
         is_slow: found.iter().any(|found| matches!(found, Finding::Slow)),
@@ -108,6 +102,29 @@ pub(crate) async fn connect_timeout_error(
     };
     let message = format!("{summary}: {}", lines.join("; "));
     Error::new(kind, Operation::Connect).with_message(message).with_source(diagnosis)
+}
+
+/// Logs a diagnosis of each server, unless one of the servers works.
+pub(crate) async fn log_outage(connector: Arc<Connector>) {
+    let (lines, found) = diagnose_all(&connector).await;
+    let cause = lines.join("; ");
+    if !found.iter().any(|found| matches!(found, Finding::Slow)) && should_log(&cause) {
+        tracing::warn!("cannot reconnect to ZooKeeper, retrying: {cause}");
+    }
+}
+
+/// Diagnoses all servers concurrently. Returns a description and a finding for each server.
+async fn diagnose_all(connector: &Connector) -> (Vec<String>, Vec<Finding>) {
+    let config = &connector.config;
+    // Wait longer than the client does by default, to distinguish a slow server from an unresponsive one.
+    let patience = DIAGNOSIS_TIMEOUT.max(config.session.timeout * 3 / 4);
+    let found = join_all(config.servers.iter().map(async |server| {
+        let found = timeout(patience, diagnose(connector, server)).await;
+        let found =
+            found.unwrap_or(Finding::Other(format!("does not answer within {:?}", rounded(patience))));
+        (format!("{server} {found}"), found)
+    }));
+    found.await.into_iter().unzip()
 }
 
 async fn diagnose(connector: &Connector, server: &str) -> Finding {

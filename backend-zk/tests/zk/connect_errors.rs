@@ -5,7 +5,9 @@ use std::time::Duration;
 use crate::common::{assert_error, campaign, candidate, elector, open, single, start_with, try_open, within};
 use election_core::{ErrorKind, LeaderEvent};
 use futures::StreamExt;
+use testkit::log;
 use testkit::ports::Port;
+use testkit::proxy::Proxy;
 use testkit::tls::Certificates;
 use testkit::zk::{Zk, ZkOptions};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -67,6 +69,17 @@ async fn connect_errors_diagnose_the_server() {
     zk.kill(0).unwrap();
     zk.kill(1).unwrap();
     expect_error(&zk.endpoints()[2], "has no quorum").await;
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn the_cause_of_an_outage_is_logged_before_the_connect_timeout() {
+    log::record();
+    let Some(zk) = single().await else { return };
+    let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
+    let server = proxy.endpoint();
+    let _coordinator = open(&format!("zk://{server}?ttl=4s&timeout=120s")).await;
+    proxy.cut().await.unwrap();
+    within("the warning", log::line(&["WARN", server.as_str(), "Connection refused"])).await.unwrap();
 }
 
 /// A proxy whose upstream server is down closes connections without an answer. If the backend mistook that
