@@ -7,7 +7,8 @@ use base64::prelude::BASE64_STANDARD;
 use bytes::Bytes;
 use election_core::backend::{Credentials, Mutex, Secrets, crypto_provider};
 use election_core::{BoxError, Result};
-use http::Uri;
+use http::header::USER_AGENT;
+use http::{HeaderValue, Uri};
 use http_body_util::Full;
 use hyper_util::client::legacy::{self, connect::HttpConnector};
 use hyper_util::rt::TokioExecutor;
@@ -22,6 +23,9 @@ use crate::error::{invalid, with_causes};
 use crate::kubeconfig::Cluster;
 use crate::proxy::Proxy;
 use crate::tls::Tls;
+
+/// The `User-Agent` header. It identifies this library in the audit log and in the `managedFields` of a Lease.
+const PRODUCT: &str = concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION"));
 
 pub(crate) struct Connector {
     /// The URL of each API server.
@@ -125,7 +129,8 @@ fn at(url: &Uri, server: &str) -> Result<Uri> {
 /// Builds a client like kube's own, but with [`Tls`] and `TCP_NODELAY`. Without `TCP_NODELAY`, the first request on
 /// each connection waits about 40 ms for the TLS handshake to be acknowledged. The benchmark "crash under elect
 /// revoke" shows this delay.
-fn client(config: kube::Config, proxy: Option<Proxy>) -> Result<Client, BoxError> {
+fn client(mut config: kube::Config, proxy: Option<Proxy>) -> Result<Client, BoxError> {
+    config.headers.push((USER_AGENT, HeaderValue::from_static(PRODUCT)));
     let auth = config.auth_layer()?;
     let tls = Tls::new(&config, auth.is_some())?;
     let mut tcp = HttpConnector::new();

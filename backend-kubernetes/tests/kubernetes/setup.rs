@@ -143,6 +143,19 @@ async fn the_smallest_roles_suffice_to_campaign_and_to_observe() -> Result<()> {
     Ok(candidate.close().await?)
 }
 
+/// The API server takes the name of a field manager from the `User-Agent` header.
+#[tokio::test(flavor = "multi_thread")]
+async fn requests_name_the_library_in_their_user_agent() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let coordinator = connect(&admin, LONG).await?;
+    let _leader = lead(&coordinator).await?;
+    let lease = leases(&admin)?.get(ELECTION).await?;
+    let fields = lease.metadata.managed_fields.unwrap_or_default();
+    let managers: Vec<_> = fields.iter().filter_map(|entry| entry.manager.as_deref()).collect();
+    assert_eq!(managers, ["election-kubernetes"]);
+    Ok(())
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_right_that_is_taken_away_is_named() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
