@@ -49,7 +49,7 @@ pub(crate) fn from_status(action: &str, code: u16, message: &str) -> Error {
         408 | 504 => (ErrorKind::Timeout, "the API server timed out: check its etcd"),
         429 => (
             ErrorKind::Unavailable,
-            "the API server is overloaded: assign this client a higher API Priority and Fairness level",
+            "the API server is overloaded: add a FlowSchema that assigns this user's requests, including `list` and `watch`, to a higher priority level, such as `leader-election`",
         ),
         409 | 410 | 500.. => {
             (ErrorKind::Unavailable, "the API server failed: check that it and its etcd are healthy")

@@ -151,7 +151,9 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
     tap.take();
     let error = tap.coordinator.candidates(ELECTION).await.err().context("not overloaded")?;
     assert_eq!(error.kind(), ErrorKind::Unavailable, "{error}");
-    assert!(error.to_string().contains("overloaded"), "{error}");
+    for says in ["overloaded", "FlowSchema", "`list` and `watch`"] {
+        assert!(error.to_string().contains(says), "{error}");
+    }
     let rejected = tap.take();
     assert!(rejected.iter().all(|exchange| exchange.status == 429), "{rejected:?}");
     assert!(rejected.is_sorted_by(|a, b| a.sent + Duration::from_secs(1) <= b.sent), "{rejected:?}");
