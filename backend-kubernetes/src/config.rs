@@ -52,6 +52,10 @@ const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(4
 /// # Connecting
 /// Connecting writes nothing, but checks the permissions. If they do not even allow observing, it fails with
 /// [`PermissionDenied`](election_core::ErrorKind::PermissionDenied), and the error lists the missing verbs.
+/// If the API server throttles the check, the coordinator logs a warning and continues without it.
+/// <!-- tested by `a_rejected_permission_check_does_not_block_a_campaign`,
+/// `a_queued_permission_check_does_not_block_a_campaign` -->
+///
 /// The session's id is part of `holderIdentity`; a coordinator that has no candidates may not have opened a
 /// session.
 #[derive(Debug, Clone)]

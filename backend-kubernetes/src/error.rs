@@ -142,6 +142,10 @@ pub(crate) fn is_over_quota(error: &Error) -> bool {
     error.downcast_ref::<Status>().is_some_and(|status| status.is_over_quota)
 }
 
+pub(crate) fn is_throttled(error: &Error) -> bool {
+    error.downcast_ref::<Status>().is_some_and(|status| status.code == 429)
+}
+
 pub(crate) fn is_foreign(error: &Error) -> bool {
     error.downcast_ref::<ForeignResponse>().is_some()
 }

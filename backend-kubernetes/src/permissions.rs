@@ -2,13 +2,13 @@
 
 use std::sync::atomic::{AtomicBool, Ordering};
 
-use election_core::{ErrorKind, Result};
+use election_core::{Error, ErrorKind, Result};
 use http::Method;
 use serde_json::{Value, json};
 use tokio::sync::Mutex;
 
 use crate::api::{Api, retry, with_json};
-use crate::error::{error, is_foreign};
+use crate::error::{error, is_foreign, is_throttled, is_transient};
 
 /// The verbs that observers need on Leases.
 const TO_READ: [&str; 2] = ["list", "watch"];
@@ -20,8 +20,8 @@ const TO_LABEL: [&str; 2] = ["list", "patch"];
 pub(crate) struct Permissions {
     /// The namespace of the pod to label, if any.
     pods: Option<String>,
-    /// Whether a check has found all permissions granted. The check is then never repeated: if a permission
-    /// is revoked later, the denied request's own error names the missing verb.
+    /// Whether a check has passed or was skipped. The check is then never repeated: if a permission is missing
+    /// later, the denied request's own error names the verb.
     complete: AtomicBool,
     /// Lets concurrent campaigns share one check.
     checking: Mutex<()>,
@@ -44,7 +44,13 @@ impl Permissions {
 
     /// Checks that this process may observe. If it may not, the error lists all verbs that a candidate would lack.
     pub(crate) async fn require_reading(&self, api: &Api) -> Result<()> {
-        let missing = self.missing(api).await?;
+        let missing = match self.missing(api).await {
+            Err(error) if is_throttled(&error) => {
+                self.skip(&error);
+                return Ok(());
+            }
+            missing => missing?,
+        };
         if missing[0].verbs.iter().any(|verb| TO_READ.contains(verb)) { refuse(&missing) } else { Ok(()) }
     }
 
@@ -55,7 +61,26 @@ impl Permissions {
         }
         // Limit the wait for the lock, so that a campaign fails in bounded time however many others are waiting here.
         let _checking = tokio::time::timeout(api.timeout, self.checking.lock()).await;
-        if self.are_complete() { Ok(()) } else { refuse(&self.missing(api).await?) }
+        if self.are_complete() {
+            return Ok(());
+        }
+        match self.missing(api).await {
+            // A priority level that queues requests throttles them by not responding. If the timeout means instead
+            // that the server is down, the campaign's next request reports that.
+            Err(error) if is_throttled(&error) || error.kind() == ErrorKind::Timeout => {
+                self.skip(&error);
+                Ok(())
+            }
+            missing => refuse(&missing?),
+        }
+    }
+
+    /// Gives up the check, which only improves an error message. Lease requests may still succeed, because they
+    /// can have a higher priority level. Repeating the check would delay them, because `Retry-After` pauses all
+    /// requests of this coordinator.
+    fn skip(&self, error: &Error) {
+        self.complete.store(true, Ordering::Relaxed);
+        tracing::warn!(%error, "skipping the permission check: if a permission is missing, the request that needs it will fail");
     }
 
     /// Returns the missing verbs on Leases, followed by the missing verbs on pods if labelling is enabled.
@@ -69,7 +94,8 @@ impl Permissions {
             }
             Ok(missing)
         };
-        let missing = retry(api.timeout).run(review_all).await?;
+        let policy = retry(api.timeout).retry_if(|error| is_transient(error) && !is_throttled(error));
+        let missing = policy.run(review_all).await?;
         self.complete.fetch_or(refuse(&missing).is_ok(), Ordering::Relaxed);
         Ok(missing)
     }

@@ -8,8 +8,8 @@ use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
 use kube::ResourceExt;
 use kube::api::{PostParams, WatchEvent, WatchParams};
-use serde_json::json;
-use testkit::kubernetes::{Kubernetes, KubernetesOptions};
+use serde_json::{Value, json};
+use testkit::kubernetes::{Access, Kubernetes, KubernetesOptions};
 use testkit::need::{self, Tool};
 use testkit::proxy::{Direction, Proxy, Told};
 use testkit::until;
@@ -105,25 +105,30 @@ async fn a_leadership_survives_a_hanging_server_and_a_rolling_upgrade() -> Resul
     Ok(())
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
-    let account = admin.service_account("limited", &[LEASES]).await?;
+/// Returns a FlowSchema rule that matches the requests of a service account for `resources`.
+fn flow_rule(admin: &Access, account: &str, resources: &Value) -> Value {
+    let account = json!({ "namespace": admin.namespace(), "name": account });
+    let subject = json!({ "kind": "ServiceAccount", "serviceAccount": account });
+    json!({ "subjects": [subject], "resourceRules": [resources] })
+}
+
+/// Makes the server reject the Lease requests of `account`, which must be named `limited`, and the requests that
+/// match `other_rule`. They share a priority level that allows one concurrent request (one seat). The returned
+/// uploads occupy that seat until the returned proxy is cut.
+async fn overload(
+    admin: &Access,
+    account: &Access,
+    other_rule: Option<Value>,
+) -> Result<(Proxy, JoinSet<()>)> {
     let name = admin.namespace();
-    let tap = Tap::connect(&account, "ttl=30m&timeout=3s").await?;
-    let leading = Tap::connect(&account, &format!("ttl={}ms", (ttl() * 10).as_millis())).await?;
-    let leader = lead(&leading.coordinator).await?;
-    // Limit the account to one concurrent request (one seat), and reject its requests while that seat is
-    // taken.
     let version = "flowcontrol.apiserver.k8s.io/v1";
     let mut limited = json!({ "nominalConcurrencyShares": 0, "borrowingLimitPercent": 0 });
     limited["limitResponse"] = json!({ "type": "Reject" });
     let level = json!({ "type": "Limited", "limited": limited });
-    let subject =
-        json!({ "kind": "ServiceAccount", "serviceAccount": { "namespace": name, "name": "limited" } });
     let resources =
         json!({ "verbs": ["*"], "apiGroups": ["*"], "resources": ["leases"], "namespaces": [name] });
-    let rules = json!([{ "subjects": [subject], "resourceRules": [resources] }]);
+    let mut rules = vec![flow_rule(admin, "limited", &resources)];
+    rules.extend(other_rule);
     let schema =
         json!({ "priorityLevelConfiguration": { "name": name }, "matchingPrecedence": 50, "rules": rules });
     for (kind, spec) in [("PriorityLevelConfiguration", level), ("FlowSchema", schema)] {
@@ -136,7 +141,7 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
     let mut uploads = JoinSet::new();
     slow_link.throttle(Direction::ToServer, 10_000);
     let large = json!({ "metadata": { "name": "large", "annotations": { "a": "x".repeat(500_000) } } });
-    let probe = leases(&account)?;
+    let probe = leases(account)?;
     let slow = leases(&account.at(&slow_link.endpoint()))?;
     let began = tokio::time::Instant::now();
     while !matches!(probe.list(&Default::default()).await, Err(kube::Error::Api(status)) if status.code == 429)
@@ -144,9 +149,54 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
         ensure!(began.elapsed() < HANG, "not exercised: the server was never overloaded");
         let slow = slow.clone();
         let large = serde_json::from_value(large.clone())?;
-        uploads.spawn(async move { slow.create(&PostParams::default(), &large).await });
+        uploads.spawn(async move { drop(slow.create(&PostParams::default(), &large).await) });
         sleep(Duration::from_secs(1)).await;
     }
+    Ok((slow_link, uploads))
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_rejected_permission_check_does_not_block_a_campaign() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let limited = admin.service_account("limited", &[LEASES]).await?;
+    let account = admin.service_account("candidate", &[LEASES]).await?;
+    let reviews = json!({ "verbs": ["*"], "apiGroups": ["authorization.k8s.io"], "resources": ["*"], "clusterScope": true });
+    let rule = flow_rule(&admin, "candidate", &reviews);
+    let _overload = overload(&admin, &limited, Some(rule)).await?;
+
+    let tap = Tap::connect(&account, LONG).await?;
+    let _leader = tap.coordinator.elector(ELECTION)?.campaign(Candidate::default()).await?;
+    let exchanges = tap.take();
+    let rejected = exchanges.iter().filter(|exchange| exchange.status == 429).count();
+    assert_eq!(rejected, 1, "{exchanges:?}");
+    Ok(())
+}
+
+/// Simulates a priority level that queues the permission check for longer than the timeout.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_queued_permission_check_does_not_block_a_campaign() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let server = admin.client()?;
+    let open = move || anyhow::Ok(server.clone());
+    let send = |server: kube::Client, request: http::Request<Vec<u8>>| async move {
+        if request.uri().path().ends_with("/selfsubjectaccessreviews") {
+            std::future::pending::<()>().await;
+        }
+        server.send(request.map(kube::client::Body::from)).await
+    };
+    let config = config(&admin, "")?.with_client(admin.namespace(), open, send);
+    let coordinator = Coordinator::connect(config).await?;
+    lead(&coordinator).await.map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<()> {
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    let account = admin.service_account("limited", &[LEASES]).await?;
+    let tap = Tap::connect(&account, "ttl=30m&timeout=3s").await?;
+    let leading = Tap::connect(&account, &format!("ttl={}ms", (ttl() * 10).as_millis())).await?;
+    let leader = lead(&leading.coordinator).await?;
+    let (slow_link, _uploads) = overload(&admin, &account, None).await?;
 
     tap.take();
     let error = tap.coordinator.candidates(ELECTION).await.err().context("not overloaded")?;
