@@ -99,6 +99,12 @@ impl Api {
         self.send_unless::<IgnoredAny>(&[404], &self.action("delete"), request).await.map(drop)
     }
 
+    /// Like `delete`, but also succeeds if the deletion is forbidden.
+    pub(crate) async fn delete_if_permitted(&self, name: &str) -> Result<()> {
+        let request = with_json(Method::DELETE, &self.leases(&format!("/{name}")), &json!({}));
+        self.send_unless::<IgnoredAny>(&[403, 404], &self.action("delete"), request).await.map(drop)
+    }
+
     /// Deletes a Lease, unless it has changed since `version`.
     pub(crate) async fn delete_version(&self, name: &str, version: u64) -> Result<()> {
         let unchanged = json!({ "preconditions": { "resourceVersion": version.to_string() } });

@@ -39,15 +39,18 @@ impl Backend for Kubernetes {
         let api = Api::new(&config)?;
         let pod = Pod::current();
         let label = config.label.then(|| LeaderLabel::new(&api, &config, pod.as_ref())).transpose()?;
+        let owner = pod.and_then(|pod| pod.owner_in(&api.namespace));
+        let pods = label.as_ref().map(|label| label.namespace.clone());
+        let permissions = Permissions::new(pods, owner.is_some());
         let elections = Arc::new(Elections::new(api.clone(), config.timing()));
         Ok(Self {
             timing: config.timing(),
             options: config.session,
-            owner: pod.and_then(|pod| pod.owner_in(&api.namespace)),
+            owner,
             watch: tokio::spawn(elections.clone().run()).abort_handle(),
             elections,
             waiters_due: Instant::now().into(),
-            permissions: Permissions::new(label.as_ref().map(|label| label.namespace.clone())),
+            permissions,
             label,
             limiter: RequestLimiter::new(IN_FLIGHT),
             api,

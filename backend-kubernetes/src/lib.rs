@@ -80,6 +80,11 @@
 //! missing or restricted by name, the error lists them all.
 //! <!-- tested by `each_missing_verb_is_named`, `the_smallest_roles_suffice_to_campaign_and_to_observe` -->
 //!
+//! A pod in the Leases' namespace can campaign without `delete`, and logs a warning. The Leases of its ended sessions
+//! then accumulate until Kubernetes deletes them together with the pod, and the lock of a transfer remains as an
+//! unused Lease. Any other process requires `delete`, because nothing else would remove its session Leases.
+//! <!-- tested by `in_a_pod_a_role_without_delete_is_accepted_with_a_warning`, `each_missing_verb_is_named` -->
+//!
 //! # A Service that routes to the leader
 //!
 //! With `label=yes`, the pod that leads the election `billing` has the label `leader.election/billing: "true"`.

@@ -20,6 +20,8 @@ const TO_LABEL: [&str; 2] = ["list", "patch"];
 pub(crate) struct Permissions {
     /// The namespace of the pod to label, if any.
     pods: Option<String>,
+    /// Whether a pod owns the session Leases. If not, `delete` is required, because nothing else removes them.
+    has_owner: bool,
     /// Whether a check has passed or was skipped. The check is then never repeated: if a permission is missing
     /// later, the denied request's own error names the verb.
     complete: AtomicBool,
@@ -34,8 +36,8 @@ struct Missing {
 }
 
 impl Permissions {
-    pub(crate) fn new(pods: Option<String>) -> Self {
-        Self { pods, complete: false.into(), checking: Mutex::new(()) }
+    pub(crate) fn new(pods: Option<String>, has_owner: bool) -> Self {
+        Self { pods, has_owner, complete: false.into(), checking: Mutex::new(()) }
     }
 
     pub(crate) fn are_complete(&self) -> bool {
@@ -95,7 +97,16 @@ impl Permissions {
             Ok(missing)
         };
         let policy = retry(api.timeout).retry_if(|error| is_transient(error) && !is_throttled(error));
-        let missing = policy.run(review_all).await?;
+        let mut missing = policy.run(review_all).await?;
+        let leases = &mut missing[0];
+        if self.has_owner && leases.verbs == ["delete"] {
+            leases.verbs.clear();
+            tracing::warn!(
+                "the `delete` permission is missing, so the Leases of ended sessions accumulate until this pod is \
+                 deleted: bind this user to a Role with {}",
+                leases.rule
+            );
+        }
         self.complete.fetch_or(refuse(&missing).is_ok(), Ordering::Relaxed);
         Ok(missing)
     }

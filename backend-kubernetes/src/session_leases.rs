@@ -111,7 +111,7 @@ pub(crate) async fn delete_value(api: &Api, record: &Record) -> Result<()> {
     api.delete(&value_name(record)).await
 }
 
-/// Deletes all Leases that belong to a session.
+/// Deletes all Leases that belong to a session. Without the permission, leaves those that a pod owns.
 pub(crate) async fn delete(api: &Api, session: &str) -> Result<()> {
     delete_all(api, list(api, session).await?).await
 }
@@ -154,7 +154,12 @@ async fn list(api: &Api, session: &str) -> Result<Vec<Lease>> {
 
 async fn delete_all(api: &Api, leases: Vec<Lease>) -> Result<()> {
     for lease in leases {
-        api.delete(&lease.metadata.name).await?;
+        if lease.metadata.owner_references.is_empty() {
+            api.delete(&lease.metadata.name).await?;
+        } else {
+            // The Role may lack `delete`. Kubernetes then deletes the Lease together with its pod.
+            api.delete_if_permitted(&lease.metadata.name).await?;
+        }
     }
     Ok(())
 }

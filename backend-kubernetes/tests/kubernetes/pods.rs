@@ -18,8 +18,8 @@ use tokio::time::sleep;
 
 use crate::setup::assert_error;
 use crate::support::{
-    Campaign, HANG, LEASES, LONG, child, connect, connect_url, failure, lead, lead_and_queue, link,
-    list_if_child, namespace, session_leases, ttl,
+    Campaign, HANG, LEASES, LONG, candidates, child, connect, connect_url, failure, lead, lead_and_queue,
+    leases, link, list_if_child, namespace, session_leases, ttl,
 };
 
 const PODS: Rule = ("", "pods", &["list", "patch"]);
@@ -70,6 +70,48 @@ async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
     labelled(&admin, &[]).await?;
     leader.resign().await?;
     labelled(&admin, &["billing-0"]).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn in_a_pod_a_role_without_delete_is_accepted_with_a_warning() -> Result<()> {
+    if let Ok(url) = std::env::var("URL_IN_THE_POD") {
+        testkit::log::record();
+        let coordinator = connect_url(&url).await?;
+        let leader = lead(&coordinator).await?;
+        // A large value is stored in a separate Lease, which closing the session tries to delete.
+        let next = Campaign::with_value(&coordinator, vec![7; 1000]);
+        candidates(&coordinator, 2).await?;
+        leader.resign().await?;
+        let _successor = next.wins().await?;
+        coordinator.close().await?;
+        let warnings = testkit::log::lines(&["WARN", "delete"]);
+        assert_eq!(warnings.len(), 1, "{warnings:?}");
+        assert!(warnings[0].contains("resources: [leases], verbs: [delete]"), "{warnings:?}");
+        return Ok(());
+    }
+    if !need::has(Tool::Namespaces) {
+        return Ok(());
+    }
+    let Some(admin) = namespace().await? else { return Ok(()) };
+    create_pod(&admin, "billing-0").await?;
+    admin.service_account("billing", &[(LEASES.0, LEASES.1, &["list", "watch", "create", "update"])]).await?;
+    let mut itself = Command::new(std::env::current_exe()?);
+    itself.args([
+        "--exact",
+        "--nocapture",
+        "pods::in_a_pod_a_role_without_delete_is_accepted_with_a_warning",
+    ]);
+    itself.env("URL_IN_THE_POD", format!("kubernetes://?{LONG}"));
+    let (in_pod, _) = admin.token_of_pod("billing", "billing-0").await?.in_pod(itself)?;
+    assert_eq!(failure(in_pod).await?, None);
+
+    // The test cluster runs no garbage collector, so check only that the pod owns the remaining Leases.
+    let remaining = leases(&admin)?.list(&ListParams::default().labels("election/session")).await?.items;
+    assert!(!remaining.is_empty(), "not exercised: the session had no Lease");
+    for lease in &remaining {
+        assert!(lease.owner_references().iter().any(|owner| owner.name == "billing-0"), "{lease:?}");
+    }
+    Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
