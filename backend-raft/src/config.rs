@@ -104,9 +104,9 @@ pub struct NodeConfig {
     pub keep_entries: u64,
     /// Whether this member bootstraps a new group or joins an existing group. See [`Join`].
     pub join: Join,
-    /// The number of times that the group was recreated after losing its data. A higher epoch produces higher
-    /// fencing tokens, so resources that check fencing tokens accept the new group's leaders. The epoch must
-    /// be the same on every member.
+    /// The number of times that the group was recreated or restored from a backup. A higher epoch produces
+    /// higher fencing tokens, so resources that check fencing tokens accept the new group's leaders. The
+    /// epoch must be the same on every member.
     pub epoch: u64,
 }
 

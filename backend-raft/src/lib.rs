@@ -9,7 +9,7 @@
 //! | leader (of an election) | the first candidate in that queue; unrelated to the Raft leader |
 //! | fencing token | log index of the entry that granted the leadership, with the `epoch` setting in the high bits |
 //! | successful renewal, which extends the leader's deadline | a quorum confirms the Raft leader after the renewal request has arrived |
-//! | checkpoint | an entry in the replicated state machine; it may be stale after the group was recreated with a higher `epoch` |
+//! | checkpoint | an entry in the replicated state machine; it may be stale after the group was recreated or restored with a higher `epoch` |
 //! | request to step down or requeue | a message that the Raft leader passes to the session's watch, without a log entry |
 //! | root (the namespace of the elections) | the group itself: its `cluster` name |
 //!

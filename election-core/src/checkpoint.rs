@@ -41,7 +41,7 @@ pub struct Checkpoint {
     ///
     /// - PostgreSQL failed over, or a restore was detected. Not every restore is detected, so raise the epoch
     ///   yourself after each restore.
-    /// - A Raft group was re-created with a higher `epoch`.
+    /// - A Raft group was re-created or restored with a higher `epoch`.
     /// - A Paxos group started with no state in memory.
     /// - Redis is new, or may have lost data.
     ///

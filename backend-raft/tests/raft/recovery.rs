@@ -1,12 +1,14 @@
-//! Forming a group, and recovering from crashes, pauses, slow links and a lost quorum.
+//! Forming a group, and recovering from crashes, pauses, slow links, a lost quorum and lost disks.
 
 use std::time::Duration;
 
 use crate::common::admin::admin;
-use crate::common::{Cluster, TTL, WithTtl, candidate, config_of, elect, eventually, next_leader, soon, win};
+use crate::common::{
+    Cluster, TTL, WithTtl, candidate, config_of, copy_data, elect, eventually, next_leader, soon, win,
+};
 
-use election_core::Coordinator;
 use election_core::clock::Instant;
+use election_core::{Checkpoint, Coordinator};
 use testkit::proxy::Direction;
 
 /// Replicating these campaigns takes a second, and a single batch takes longer than an election timeout.
@@ -64,6 +66,65 @@ async fn after_a_crash_of_everything_the_state_is_recovered_from_disk() {
     drop(leadership);
     let next = win(&other, "e").await;
     assert!(next.token() > token, "SAFETY BROKEN: tokens out of order");
+}
+
+/// Follows "Backup and restore" in the README.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_restored_group_keeps_its_checkpoints_and_issues_higher_tokens() {
+    let mut cluster = Cluster::start("profile=wan");
+    let backups = cluster.dir.path().join("backup");
+    let backup = |id: u64| backups.join(id.to_string());
+    let client = cluster.client(TTL).await;
+    let leadership = win(&client, "e").await;
+    leadership.save_checkpoint("before the backup").await.unwrap();
+    let backed_up = Checkpoint::new("before the backup", leadership.token());
+
+    for id in [3, 2, 1] {
+        assert!(cluster.terminate(id).success());
+        copy_data(&cluster.data(id), &backup(id));
+        cluster.restart(id);
+        // The group keeps working, so every copy has a different log.
+        win(&client, "other").await.resign().await.unwrap();
+    }
+    leadership.check().unwrap();
+    leadership.resign().await.unwrap();
+
+    // Without a higher epoch, the restored group would issue the tokens of these campaigns again.
+    for _ in 0..20 {
+        win(&client, "e").await.resign().await.unwrap();
+    }
+    let last = win(&client, "e").await;
+    last.save_checkpoint("after the backup").await.unwrap();
+    let highest = last.token();
+
+    (1..=3).for_each(|id| cluster.kill(id));
+    soon("the old leadership to end", last.ended()).await;
+    drop(last);
+    drop(client);
+    for id in 1..=3 {
+        std::fs::remove_dir_all(cluster.data(id)).unwrap();
+        copy_data(&backup(id), &cluster.data(id));
+    }
+    cluster.add_parameter("epoch=1");
+    cluster.start_node(1);
+    cluster.restart(2);
+    cluster.restart(3);
+
+    // The backup contains the first leader's session, which has to expire before this campaign can win.
+    let client = cluster.client(TTL).await;
+    let next = win(&client, "e").await;
+    assert!(next.token() > highest, "SAFETY BROKEN: tokens out of order");
+    assert_eq!(next.token().get() >> 44, 1, "the README reads the epoch from these bits");
+    let loaded = next.load_checkpoint().await.unwrap();
+    assert_eq!(loaded.with_epoch_age(Duration::ZERO), backed_up.stale_if(true));
+    next.save_checkpoint("after the restore").await.unwrap();
+    let saved = Checkpoint::new("after the restore", next.token());
+    next.resign().await.unwrap();
+
+    // With member 1 down, the quorum needs member 3, which was restored from the oldest copy.
+    assert!(cluster.terminate(1).success());
+    let successor = win(&client, "e").await;
+    assert_eq!(successor.load_checkpoint().await.unwrap(), saved);
 }
 
 /// A restarted member remembers the last Raft leader from its disk. That alone must not make it ready.
