@@ -22,9 +22,10 @@ pub(crate) struct Permissions {
     pods: Option<String>,
     /// Whether a pod owns the session Leases. If not, `delete` is required, because nothing else removes them.
     has_owner: bool,
-    /// Whether a check has passed or was skipped. The check is then never repeated: if a permission is missing
-    /// later, the denied request's own error names the verb.
+    /// Whether a check has found all permissions granted. The check is then never repeated: if a permission
+    /// is revoked later, the denied request's own error names the missing verb.
     complete: AtomicBool,
+    is_skipped: AtomicBool,
     /// Lets concurrent campaigns share one check.
     checking: Mutex<()>,
 }
@@ -37,11 +38,15 @@ struct Missing {
 
 impl Permissions {
     pub(crate) fn new(pods: Option<String>, has_owner: bool) -> Self {
-        Self { pods, has_owner, complete: false.into(), checking: Mutex::new(()) }
+        Self { pods, has_owner, complete: false.into(), is_skipped: false.into(), checking: Mutex::new(()) }
     }
 
     pub(crate) fn are_complete(&self) -> bool {
         self.complete.load(Ordering::Relaxed)
+    }
+
+    fn is_settled(&self) -> bool {
+        self.are_complete() || self.is_skipped.load(Ordering::Relaxed)
     }
 
     /// Checks that this process may observe. If it may not, the error lists all verbs that a candidate would lack.
@@ -58,12 +63,12 @@ impl Permissions {
 
     /// Checks that this process may campaign.
     pub(crate) async fn require_all(&self, api: &Api) -> Result<()> {
-        if self.are_complete() {
+        if self.is_settled() {
             return Ok(());
         }
         // Limit the wait for the lock, so that a campaign fails in bounded time however many others are waiting here.
         let _checking = tokio::time::timeout(api.timeout, self.checking.lock()).await;
-        if self.are_complete() {
+        if self.is_settled() {
             return Ok(());
         }
         match self.missing(api).await {
@@ -81,7 +86,7 @@ impl Permissions {
     /// can have a higher priority level. Repeating the check would delay them, because `Retry-After` pauses all
     /// requests of this coordinator.
     fn skip(&self, error: &Error) {
-        self.complete.store(true, Ordering::Relaxed);
+        self.is_skipped.store(true, Ordering::Relaxed);
         tracing::warn!(%error, "skipping the permission check: if a permission is missing, the request that needs it will fail");
     }
 

@@ -575,8 +575,8 @@ async fn authentication_is_switched_on_and_off_without_an_outage() -> Result<()>
         one_waits(&processes[0]).await?;
         match switch {
             1 => enable_auth_for_worker(&etcd, "/election/").await?,
-            2 => drop(root(&etcd).await?.auth_disable().await?),
-            _ => drop(Client::connect(etcd.endpoints(), None).await?.auth_enable().await?),
+            2 => _ = root(&etcd).await?.auth_disable().await?,
+            _ => _ = Client::connect(etcd.endpoints(), None).await?.auth_enable().await?,
         }
         renewed(&leader).await?;
         renewed(&leader).await?;

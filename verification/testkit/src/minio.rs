@@ -93,6 +93,19 @@ impl Minio {
             .await
     }
 
+    /// Limits the bucket to this many bytes, or removes the limit if `bytes` is 0.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    pub async fn set_quota(&self, bytes: u64) -> Result<()> {
+        let quota = json!({ "quota": bytes, "size": bytes, "quotatype": "hard" }).to_string();
+        // The admin API accepts no unsigned payload.
+        let sum = Command::new("sh").args(["-c", r#"printf %s "$0" | sha256sum"#, &quota]).output().await?;
+        let sum = String::from_utf8(sum.stdout)?;
+        let url = format!("http://{}/minio/admin/v3/set-bucket-quota?bucket={BUCKET}", self.authority());
+        curl_with_payload(sum.trim_end_matches(['-', ' ', '\n']), &["-XPUT", &url, "--data", &quota]).await
+    }
+
     fn object(&self, root: &str, key: &str) -> String {
         format!("http://{}/{BUCKET}/{root}/election/{key}", self.authority())
     }
@@ -100,9 +113,13 @@ impl Minio {
 
 /// Sends a signed request.
 async fn curl(arguments: &[&str]) -> Result<()> {
+    curl_with_payload("UNSIGNED-PAYLOAD", arguments).await
+}
+
+async fn curl_with_payload(sha256: &str, arguments: &[&str]) -> Result<()> {
     let mut command = Command::new("curl");
     command.args(["-fsS", "--noproxy", "*", "--retry", "3", "--max-time", "20"]);
-    command.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "-H", "x-amz-content-sha256: UNSIGNED-PAYLOAD"]);
+    command.args(["--aws-sigv4", "aws:amz:us-east-1:s3", "-H", &format!("x-amz-content-sha256: {sha256}")]);
     command.arg("--user").arg(format!("{ACCESS_KEY}:{SECRET}")).args(arguments);
     let output = command.output().await.context("cannot run curl")?;
     ensure!(output.status.success(), "SET-UP: {}", String::from_utf8_lossy(&output.stderr));

@@ -69,6 +69,11 @@ impl Cell {
                 sleep(SECOND * 10).await;
                 copy_files(secrets.path(), self.directory.path()).await?;
             }
+            (Event::Refusal, _) => {
+                service.allow_writes(false).await?;
+                sleep(SECOND * 20).await;
+                service.allow_writes(true).await?;
+            }
             (Event::Move, Service::Kubernetes(..)) => self.proxy.redirect(&endpoints[1]).await?,
             (Event::Move, _) => {
                 let new = Service::start(self.backend, self.event, secrets.path()).await?;

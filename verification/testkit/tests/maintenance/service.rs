@@ -16,10 +16,29 @@ use testkit::{
     zk::{Zk, ZkOptions},
 };
 use tokio::process::Command;
+use zookeeper_client::{Acl, AuthId, Permission};
 
 use crate::table::Event;
 
 const NEW_PASSWORD: &str = "rotated-secret";
+
+/// An admission policy that rejects every write to the clients' Leases with status 422.
+const FREEZE: &str = "
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata: { name: freeze }
+spec:
+  matchConstraints:
+    resourceRules:
+      - { apiGroups: [coordination.k8s.io], apiVersions: ['*'], operations: ['*'], resources: [leases] }
+  validations:
+    - expression: request.namespace != 'test-0'
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata: { name: freeze }
+spec: { policyName: freeze, validationActions: [Deny] }
+";
 
 pub(crate) enum Service {
     Etcd(Etcd),
@@ -69,7 +88,7 @@ impl Service {
                     Etcd::start(EtcdOptions::new().nodes(members).flag("--quota-backend-bytes=33554432"))
                         .await?;
                 age(&etcd).await?;
-                if event == Event::Rotation {
+                if matches!(event, Event::Rotation | Event::Refusal) {
                     etcd.admin().await?.add_user("app", SECRET, "/election/").await?;
                     etcd.admin().await?.enable_auth("root").await?;
                 }
@@ -150,7 +169,9 @@ impl Service {
         let (password, ca) = (format!("password_file={secrets}/password"), format!("ca={secrets}/ca.pem"));
         let tls = format!("{ca}&cert={secrets}/client.pem&key={secrets}/client.key");
         match self {
-            Self::Etcd(_) if event == Event::Rotation => format!("etcd://app@{at}?{password}"),
+            Self::Etcd(_) if matches!(event, Event::Rotation | Event::Refusal) => {
+                format!("etcd://app@{at}?{password}")
+            }
             Self::Etcd(_) => format!("etcd://{at}"),
             Self::Zk(zk, _) if event == Event::Rotation => {
                 format!("zks://{}?{tls}", zk.secure_endpoints()[0])
@@ -226,6 +247,45 @@ impl Service {
                 redis.run("CLIENT KILL USER app").await
             }
             Self::S3(minio) => minio.node(0).restart_with(&[("MINIO_ROOT_PASSWORD", NEW_PASSWORD.into())]),
+        }
+    }
+
+    /// Takes the clients' permission to write away, or gives it back.
+    pub(crate) async fn allow_writes(&self, allow: bool) -> Result<()> {
+        let choose = |allowed, refused| if allow { allowed } else { refused };
+        match self {
+            Self::Etcd(etcd) => {
+                let access = choose("readwrite", "read");
+                etcdctl(etcd, &format!("role grant-permission app --prefix=true {access} /election/"))
+                    .await
+                    .map(drop)
+            }
+            Self::Zk(zk, _) => {
+                let admin = zk.admin().await?;
+                let permission = if allow { Permission::ALL } else { Permission::READ | Permission::ADMIN };
+                let acl = [Acl::new(permission, AuthId::anyone())];
+                let mut paths = vec!["/election".to_owned()];
+                while let Some(path) = paths.pop() {
+                    // An ephemeral znode may have disappeared since it was listed.
+                    let _ = admin.client().set_acl(&path, &acl, None).await;
+                    let children = admin.client().list_children(&path).await.unwrap_or_default();
+                    paths.extend(children.iter().map(|child| format!("{path}/{child}")));
+                }
+                Ok(())
+            }
+            Self::Postgres(postgres) => {
+                let rights = "INSERT, UPDATE, DELETE ON ALL TABLES IN SCHEMA election";
+                let sql = format!("{} {rights} {} app", choose("GRANT", "REVOKE"), choose("TO", "FROM"));
+                postgres.sql(0, &sql).await.map(drop)
+            }
+            Self::Kubernetes(_, admin) if allow => {
+                admin.kubectl(&["delete", "validatingadmissionpolicybinding", "freeze"]).await.map(drop)
+            }
+            Self::Kubernetes(_, admin) => admin.apply(FREEZE).await,
+            Self::Redis(redis) => redis.run(&format!("ACL SETUSER app {}@write", choose("+", "-"))).await,
+            // The only user is the root user, whom no policy restricts.
+            Self::S3(minio) => minio.set_quota(if allow { 0 } else { 1 }).await,
+            Self::Embedded(_) => bail!("Raft and Paxos have no permission to write"),
         }
     }
 

@@ -12,18 +12,20 @@ pub(crate) enum Event {
     /// For this many seconds.
     Down(u64),
     Rotation,
+    Refusal,
     Move,
     Backup,
     Reset,
     MemberDown,
 }
 
-pub(crate) const EVENTS: [(Event, &str); 9] = [
+pub(crate) const EVENTS: [(Event, &str); 10] = [
     (Nothing, "nothing happens"),
     (Restart, "the service restarts"),
     (Down(6), "it is down for 6 s"),
     (Down(30), "it is down for 30 s"),
     (Rotation, "credentials rotate, and clients learn them 10 s late"),
+    (Refusal, "it refuses this client's writes for 20 s"),
     (Move, "its address moves, and the old server keeps running"),
     (Backup, "it is backed up"),
     (Reset, "its data is reset"),
@@ -91,11 +93,14 @@ const EXCEPTIONS: &[Exception] = &[
         wait: 0,
         label: "**overlap**, workers end",
     },
-    Exception { cells: &[(S3, &[Down(30)])], checks: &[], wait: 3, label: "one poll" },
+    Exception { cells: &[(S3, &[Down(30), Refusal])], checks: &[], wait: 3, label: "one poll" },
 ];
 
 pub(crate) fn applies(backend: Backend, event: Event) -> bool {
-    !matches!((backend, event), (Raft | Paxos, Move) | (Paxos, Backup | Reset) | (Redis | S3, MemberDown))
+    !matches!(
+        (backend, event),
+        (Raft | Paxos, Refusal | Move) | (Paxos, Backup | Reset) | (Redis | S3, MemberDown)
+    )
 }
 
 pub(crate) fn exception(backend: Backend, event: Event) -> Option<&'static Exception> {
@@ -110,6 +115,7 @@ pub(crate) fn causes(backend: Backend, event: Event) -> &'static [&'static str] 
         (_, Nothing | Restart | Backup | MemberDown) | (Kubernetes, Move) => &[],
         (_, Down(_)) => &["Connection refused", "unreachable"],
         (_, Rotation) => &["authentication failed", "certificate", "credentials", "login"],
+        (_, Refusal) => &["permission", "admission policy", "quota"],
         (_, Move) => &["leads to another server"],
         (_, Reset) => &["restored or reset", "does not exist", "was deleted", "tokens went backwards"],
     }
