@@ -4,8 +4,10 @@ use std::cmp::Reverse;
 use std::collections::HashSet;
 use std::fs::{self, File, Metadata};
 use std::path::{Path, PathBuf};
+use std::pin::pin;
 #[cfg(test)]
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::AtomicUsize;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -13,7 +15,7 @@ use futures::future::join_all;
 use rustix::fs::FlockOperation::NonBlockingLockShared;
 use rustix::fs::{Mode, OFlags, flock, open};
 use tokio::task::spawn_blocking;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep, timeout};
 
 use super::{Contents, EXTENSION};
 use crate::util::mutex::Mutex;
@@ -21,6 +23,9 @@ use crate::util::runtime::Process;
 
 /// How long the result of a scan is reused. This limits the rate of scans, however many coordinators connect.
 const REUSE_FOR: Duration = Duration::from_millis(50);
+
+/// How long one coordinator may keep the others from a file. Its service may be unreachable while theirs is not.
+const TURN: Duration = Duration::from_millis(100);
 
 /// How long the lock file of a dead process is kept if our service does not have the sessions that it lists.
 /// The sessions may have expired. But they may also belong to another cluster, and the process that uses that
@@ -143,12 +148,13 @@ pub(super) struct DeadFile {
     /// When this process obtained the lock, and so learned of the death.
     found: Instant,
     /// Coordinators take turns, so that a session is ended once, and not by all of them at the same time.
-    is_deleted: tokio::sync::Mutex<bool>,
+    turn: tokio::sync::Mutex<()>,
+    is_deleted: AtomicBool,
 }
 
 impl DeadFile {
     fn new(path: PathBuf, contents: Contents) -> Arc<Self> {
-        Arc::new(Self { path, contents, found: Instant::now(), is_deleted: false.into() })
+        Arc::new(Self { path, contents, found: Instant::now(), turn: ().into(), is_deleted: false.into() })
     }
 
     /// If the file belongs to `scope`, waits for the recorded time and calls `revoke` for each session. Deletes
@@ -164,19 +170,25 @@ impl DeadFile {
             let wait = self.contents.wait.saturating_sub(self.found.elapsed());
             sleep(wait).await;
         }
-        let mut is_deleted = self.is_deleted.lock().await;
-        if *is_deleted {
+        let turn = self.turn.lock().await;
+        if self.is_deleted.load(Ordering::SeqCst) {
             return;
         }
-        let mut has_ended = false;
-        if is_in_scope {
-            let found = join_all(self.contents.handles.iter().cloned().map(revoke)).await;
-            has_ended = found.is_empty() || found.contains(&true);
-        }
-        if has_ended || is_old(&self.contents.metadata) {
-            *is_deleted = true;
-            let path = self.path.clone();
-            let _ = spawn_blocking(move || fs::remove_file(path)).await;
+        let mut end = pin!(async {
+            let mut has_ended = false;
+            if is_in_scope {
+                let found = join_all(self.contents.handles.iter().cloned().map(revoke)).await;
+                has_ended = found.is_empty() || found.contains(&true);
+            }
+            if has_ended || is_old(&self.contents.metadata) {
+                self.is_deleted.store(true, Ordering::SeqCst);
+                let path = self.path.clone();
+                let _ = spawn_blocking(move || fs::remove_file(path)).await;
+            }
+        });
+        if timeout(TURN, &mut end).await.is_err() {
+            drop(turn);
+            end.await;
         }
     }
 }

@@ -167,6 +167,21 @@ async fn many_coordinators_share_one_search_and_do_not_repeat_it_after_an_outage
 }
 
 #[tokio::test(start_paused = true)]
+async fn a_coordinator_whose_service_is_unreachable_does_not_block_the_others() {
+    let host = Host::new();
+    let dead = host.dead_process("dead");
+    let [cut_off, connected] = [(); 2].map(|()| LockFile::create(host.0.path(), "test").unwrap());
+    let later = async {
+        sleep(WAIT * 2).await;
+        tokio::time::timeout(WAIT, connected.end_dead_sessions(|_| async { true })).await.unwrap();
+    };
+    tokio::select! {
+        () = cut_off.end_dead_sessions(|_| std::future::pending()) => unreachable!(),
+        () = later => assert!(!dead.exists()),
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn the_next_session_completes_an_interrupted_search() {
     let host = Host::new();
     let dead = host.dead_process("dead");
