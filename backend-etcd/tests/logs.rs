@@ -46,6 +46,14 @@ async fn a_ttl_raised_by_the_server_is_logged() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_login_while_authentication_is_off_is_logged() -> Result<()> {
+    let Some(etcd) = start_with(EtcdOptions::new()).await? else { return Ok(()) };
+    let _coordinator = connect(&etcd, "user=worker&password=s3cret").await?;
+    log::line(&["WARN", "authentication is off", "worker"]).await?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_foreign_key_is_logged() -> Result<()> {
     let Some(etcd) = start_with(EtcdOptions::new()).await? else { return Ok(()) };
     etcd.admin().await?.put("/election/configured/config", b"x").await?;

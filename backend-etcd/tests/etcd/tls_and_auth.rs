@@ -562,11 +562,9 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn authentication_is_switched_on_and_off_without_an_outage() -> Result<()> {
-    testkit::log::record();
     let Some(etcd) = single().await? else { return Ok(()) };
     let url = format!("etcd://worker:s3cret@{}?ttl=10s&timeout=15s", etcd.endpoints()[0]);
     let processes = [connect_to(&url).await?, connect_to(&url).await?];
-    testkit::log::line(&["authentication is off"]).await?;
     let mut events = connect_to(&url).await?.elector("billing")?.observe();
     let mut leader = win(&processes[0], "billing", "w-0").await?;
     for switch in 1..=3 {

@@ -6,7 +6,7 @@ use election_conformance::assert_not_expired;
 use testkit::proxy::Proxy;
 use testkit::redis::{Redis, RedisOptions};
 use testkit::store::Cells;
-use testkit::until;
+use testkit::{until, within};
 
 use crate::support::{
     ELECTION, PATIENCE, ROOT, connect, hands_over, lead, on_redis_and_valkey, renewed, short_ttl,
@@ -97,6 +97,23 @@ async fn one_leads_through_an_eviction(options: RedisOptions) -> Result<()> {
         server.run("CONFIG SET maxmemory 0").await
     };
     survives(&server, evict, &server, "").await
+}
+
+on_redis_and_valkey!(another_max_ttl_ends_even_a_worker_that_has_led);
+/// If the worker kept trying, it would be accepted after the next loss of data, and would not wait long enough.
+async fn another_max_ttl_ends_even_a_worker_that_has_led(options: RedisOptions) -> Result<()> {
+    let (server, _) = start_redis(options, short_ttl()).await?;
+    let link = Proxy::to(&server.authority()).await?;
+    let worker =
+        connect(&server.url(&link.endpoint(), ROOT, short_ttl())).await?.worker(ELECTION).spawn_flag()?;
+    within("a leadership", PATIENCE, worker.status().changed()).await?;
+    link.cut().await?;
+    server.run("FLUSHALL").await?;
+    server.open(ROOT, short_ttl() * 2).await?;
+    link.heal().await?;
+    let error = within("the worker's end", PATIENCE, worker.join()).await?.unwrap_err();
+    assert!(!error.is_retryable() && error.to_string().contains("must set the same value"), "{error}");
+    Ok(())
 }
 
 on_redis_and_valkey!(a_copy_of_the_hash_is_another_generation);

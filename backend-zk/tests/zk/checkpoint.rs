@@ -79,25 +79,27 @@ async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
     let admin = zk.admin_as("admin", "secret").await.unwrap();
     admin.create(CHECKPOINTS, b"").await.unwrap();
     admin.protect(CHECKPOINTS).await.unwrap();
-    let coordinator = connect(&zk.authority(), 20_000).await;
+    // A denied request is retried until the deadline.
+    let coordinator = connect(&zk.authority(), 9000).await;
     let elector = elector(&coordinator, "e");
     let leader = campaign(&elector, "a").await;
     let denied = leader.save_checkpoint("first").await.unwrap_err();
-    assert_error(&denied, ErrorKind::PermissionDenied, &format!("create {CHECKPOINTS} if it is missing"));
+    assert_error(&denied, ErrorKind::Unavailable, &format!("create {CHECKPOINTS} if it is missing"));
 
     let remedy = Permission::CREATE | Permission::READ | Permission::WRITE | Permission::DELETE;
     admin.client().set_acl(CHECKPOINTS, &[Acl::new(remedy, AuthId::anyone())], None).await.unwrap();
     leader.save_checkpoint("first").await.unwrap();
 
     // An unreadable checkpoint must cause an error, instead of being treated as empty.
+    let assert_denied = |error| assert_error(&error, ErrorKind::Unavailable, "(permission denied)");
     let path = format!("{CHECKPOINTS}/e");
     admin.protect(&path).await.unwrap();
-    assert_eq!(leader.save_checkpoint("second").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_denied(leader.save_checkpoint("second").await.unwrap_err());
     let waiting = successor(&elector, "b");
     leader.resign().await.unwrap();
     let leader = within("its turn", waiting).await.unwrap();
-    assert_eq!(leader.load_checkpoint().await.unwrap_err().kind(), ErrorKind::PermissionDenied);
-    assert_eq!(leader.save_checkpoint("second").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
+    assert_denied(leader.load_checkpoint().await.unwrap_err());
+    assert_denied(leader.save_checkpoint("second").await.unwrap_err());
     admin.client().set_acl(&path, &Acls::anyone_all(), None).await.unwrap();
     assert_eq!(
         leader.load_checkpoint().await.unwrap().value,

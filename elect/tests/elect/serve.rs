@@ -250,8 +250,9 @@ async fn a_sidecar_that_fails_keeps_its_answer_valid_too() -> Result<()> {
     // Break the SQL function `list_queues`. Only reads of the queue call it, and a new candidate triggers
     // such a read.
     let fail = async {
-        // A syntax error is a permanent error, whereas a missing function could mean a restore in progress.
-        postgres.sql(0, "UPDATE pg_proc SET prosrc = 'broken' WHERE proname = 'list_queues'").await?;
+        // Only a final error ends a sidecar. EL004 is the code of an unknown format.
+        let body = "$$BEGIN RAISE 'another format' USING ERRCODE = 'EL004'; END$$";
+        postgres.sql(0, &format!("UPDATE pg_proc SET prosrc = {body} WHERE proname = 'list_queues'")).await?;
         let elector = election::connect(&url).await?.elector("billing")?;
         tokio::spawn(async move { elector.campaign(Candidate::new("newcomer")?).await.map(drop) });
         Ok(())

@@ -89,12 +89,14 @@ impl LeadershipHandle {
     /// fails. The work can therefore save its final progress for the next leader.
     ///
     /// # Errors
-    /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES), and
-    ///   [`PermissionDenied`](ErrorKind::PermissionDenied) if a permission is missing. The checkpoint is unchanged.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES).
+    ///   The checkpoint is unchanged.
     /// - [`Refused`](ErrorKind::Refused) if a recipe manages the checkpoint.
     /// - [`NotLeader`](ErrorKind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
     /// - [`Unavailable`](ErrorKind::Unavailable) or [`Timeout`](ErrorKind::Timeout) if the leadership is still valid, but the
-    ///   service did not answer by the [deadline](Self::valid_until) in force when the request was first sent.
+    ///   service did not accept the save by the [deadline](Self::valid_until) in force when the request was first sent.
+    ///   A refusal, such as a missing permission, is [retried](ErrorKind#which-errors-end-a-worker) until then, and the
+    ///   message names it.
     ///
     /// After `NotLeader`, `Unavailable` or `Timeout`, the save may or may not take effect. It never takes
     /// effect after a later save, or after a successor has loaded the checkpoint.

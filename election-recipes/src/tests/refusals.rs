@@ -6,11 +6,11 @@ use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use election_core::memory::{self, Service};
 use election_core::{Candidate, Coordinator, ErrorKind, LeaderEvent, Operation, Result, Worker};
 use futures::StreamExt;
+use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::{KINDS, SECOND, Spawn, TTL, hold, service};
-use crate::test_log::assert_logged;
 
 /// All kinds except `Closed`, which is final.
 const ERRORS: [ErrorKind; 8] = [
@@ -105,7 +105,6 @@ async fn no_error_of_the_service_ends_a_worker_that_has_joined() -> Result<()> {
             survives(fault, *spawn, election).await?;
         }
     }
-    assert_logged("refuses it now (invalid configuration)");
     Ok(())
 }
 
@@ -156,5 +155,24 @@ async fn a_refusal_at_startup_ends_a_worker_even_if_other_elections_work() -> Re
         let ended = timeout(SECOND, spawn(&coordinator)?.join()).await.expect(election);
         assert_eq!(ended.unwrap_err().kind(), ErrorKind::InvalidConfig, "{election}");
     }
+    Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_retried_refusal_shows_in_the_error_the_metrics_and_the_readiness() -> Result<()> {
+    let recorder = PrometheusBuilder::new().build_recorder();
+    let _recording = metrics::set_default_local_recorder(&recorder);
+    let coordinator = service().connect();
+    let worker = coordinator.spawn("e", hold)?;
+    sleep(SECOND).await;
+    Fault { kind: ErrorKind::InvalidConfig, operation: Some(Operation::Campaign), period: 1 }
+        .inject(&coordinator);
+    memory::expire(&coordinator);
+    sleep(TTL).await;
+    assert!(!worker.status().is_ready());
+    let metrics = recorder.handle().render();
+    assert!(metrics.contains(r#"election_refusals_total{kind="invalid_configuration"}"#), "{metrics}");
+    let error = worker.elector().campaign(Candidate::default()).await.unwrap_err();
+    assert!(error.is_retryable() && error.to_string().contains("(invalid configuration)"), "{error}");
     Ok(())
 }
