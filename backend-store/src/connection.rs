@@ -49,7 +49,11 @@ impl Connection {
         let open = async move {
             let mut store = within(limit, async { (config.open)().await }).await?;
             let generation = store.generation();
-            generations.lock().saw(&generation)?;
+            generations.lock().check(&generation)?;
+            // With a witness, the address may alternate between two primaries for a while after a failover.
+            if !config.needs_witness {
+                generations.lock().enter(&generation);
+            }
             let changes = store.changes().fuse().boxed().into();
             Ok(Arc::new(Link {
                 store,
@@ -82,11 +86,17 @@ impl Connection {
         let is_open =
             meta.generation == generation && meta.max_ttl_ms.is_some_and(|wait| meta.waited_ms >= wait);
         let is_earlier = is_open && opened.is_none_or(|opened| meta.waited_until < *opened);
-        Ok(if is_earlier || self.generations.lock().all.contains(&generation) {
+        Ok(if is_earlier || self.generations.lock().has_left(&generation) {
             ProbeResult::Earlier(name)
         } else {
             ProbeResult::New(name)
         })
+    }
+
+    /// Notes that the address still leads to `generation` after the wait of `max_ttl`. From now on, it must not
+    /// lead to an earlier one.
+    pub(crate) fn settled_on(&self, generation: &Option<String>) {
+        self.generations.lock().enter(generation);
     }
 
     /// Makes the next request open the store again.
@@ -171,11 +181,21 @@ struct Generations {
 }
 
 impl Generations {
-    /// Records the generation that a new connection reports. If the store returns to an earlier generation,
+    /// Makes `generation` the latest, unless this process has already left it.
+    fn enter(&mut self, generation: &Option<String>) {
+        if self.all.insert(generation.clone()) {
+            self.latest.clone_from(generation);
+        }
+    }
+
+    fn has_left(&self, generation: &Option<String>) -> bool {
+        self.all.contains(generation) && self.latest != *generation
+    }
+
+    /// Checks the generation that a new connection reports. If the store returns to an earlier generation,
     /// this call and all later calls fail, because an old and a new server may then both be accepting writes.
-    fn saw(&mut self, generation: &Option<String>) -> Result<()> {
-        self.has_returned |= !self.all.insert(generation.clone()) && self.latest != *generation;
-        self.latest.clone_from(generation);
+    fn check(&mut self, generation: &Option<String>) -> Result<()> {
+        self.has_returned |= self.has_left(generation);
         if self.has_returned {
             return Err(error(
                 ErrorKind::InvalidConfig,

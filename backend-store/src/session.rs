@@ -230,7 +230,12 @@ impl Session {
         let is_opening = self.generation.wait.lock().is_none();
         let opened = if is_opening { Some(&0) } else { self.generation.opened.get() };
         match connection.probe(own, opened).await? {
-            ProbeResult::Same => Ok(()),
+            ProbeResult::Same => {
+                if self.generation.is_open() {
+                    connection.settled_on(&self.generation.name);
+                }
+                Ok(())
+            }
             ProbeResult::Earlier(_) => Err(error(
                 ErrorKind::Unavailable,
                 "the address leads to a previous primary, so the renewal does not count: point the address at the current \

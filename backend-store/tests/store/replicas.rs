@@ -157,6 +157,29 @@ async fn a_stale_address_fails_renewals_but_ends_no_session() -> Result<()> {
     renewed(&leader).await
 }
 
+on_redis_and_valkey!(a_process_that_starts_while_the_address_alternates_finds_the_new_primary);
+async fn a_process_that_starts_while_the_address_alternates_finds_the_new_primary(
+    options: RedisOptions,
+) -> Result<()> {
+    let (old, _) = start_redis(options.clone(), max_ttl()).await?;
+    let new = Redis::start(options).await?;
+    let address = Proxy::to(&new.authority()).await?;
+    let process = connect(&url(&address)).await?;
+    address.redirect(&old.authority()).await?;
+    address.cut().await?;
+    address.heal().await?;
+    let is_on_old = || async {
+        let keys: Vec<String> = old.ask(&format!("HKEYS {ROOT}")).await?;
+        Ok(keys.into_iter().find(|key| key.starts_with("session.")))
+    };
+    until("a session on the old primary", PATIENCE, is_on_old).await?;
+    address.redirect(&new.authority()).await?;
+    let worker = process.worker(ELECTION).spawn_flag()?;
+    let key = format!("election.{ELECTION}");
+    until("a campaign on the new primary", PATIENCE, || async { new.get(ROOT, &key).await }).await?;
+    Ok(worker.shutdown().await?)
+}
+
 on_redis_and_valkey!(a_replica_that_appears_later_is_a_warning_about_the_next_start);
 async fn a_replica_that_appears_later_is_a_warning_about_the_next_start(options: RedisOptions) -> Result<()> {
     testkit::log::record();
