@@ -24,7 +24,7 @@ use crate::kubeconfig::Cluster;
 use crate::proxy::Proxy;
 use crate::tls::Tls;
 
-/// The `User-Agent` header. It identifies this library in the audit log and in the `managedFields` of a Lease.
+/// The `User-Agent` header. It identifies this library in the audit log.
 const PRODUCT: &str = concat!(env!("CARGO_PKG_NAME"), "/", env!("CARGO_PKG_VERSION"));
 
 pub(crate) struct Connector {

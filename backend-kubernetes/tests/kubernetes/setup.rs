@@ -13,7 +13,9 @@ use kube::api::{Patch, PatchParams, PostParams};
 use serde_json::{Value, json};
 use testkit::kubernetes::Access;
 use testkit::tls::Certificates;
-use testkit::until;
+use testkit::{until, within};
+use tokio::io::{AsyncBufReadExt, BufReader};
+use tokio::net::TcpListener;
 
 use crate::support::{
     Campaign, ELECTION, HANG, LEASES, LONG, connect, connect_url, lead, leases, namespace, observe, renewed,
@@ -143,16 +145,21 @@ async fn the_smallest_roles_suffice_to_campaign_and_to_observe() -> Result<()> {
     Ok(candidate.close().await?)
 }
 
-/// The API server takes the name of a field manager from the `User-Agent` header.
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_name_the_library_in_their_user_agent() -> Result<()> {
     let Some(admin) = namespace().await? else { return Ok(()) };
-    let coordinator = connect(&admin, LONG).await?;
-    let _leader = lead(&coordinator).await?;
-    let lease = leases(&admin)?.get(ELECTION).await?;
-    let fields = lease.metadata.managed_fields.unwrap_or_default();
-    let managers: Vec<_> = fields.iter().filter_map(|entry| entry.manager.as_deref()).collect();
-    assert_eq!(managers, ["election-kubernetes"]);
+    let listener = TcpListener::bind("127.0.0.1:0").await?;
+    let server = format!("http://{}", listener.local_addr()?);
+    let url = url_with(&admin, |config| config["clusters"][0]["cluster"] = json!({ "server": server }))?;
+    let connecting = tokio::spawn(async move { connect_url(&url).await });
+    let (request, _) = within("a request", HANG, listener.accept()).await??;
+    let mut lines = BufReader::new(request).lines();
+    let mut headers = Vec::new();
+    while let Some(line) = lines.next_line().await?.filter(|line| !line.is_empty()) {
+        headers.push(line);
+    }
+    connecting.abort();
+    assert!(headers.iter().any(|line| line.starts_with("user-agent: election-kubernetes/")), "{headers:?}");
     Ok(())
 }
 
