@@ -49,6 +49,8 @@ struct State {
     connecting: Option<(Connecting, AbortHandle)>,
     /// The error with which etcd rejected the client's password, and when that password was last tried.
     wrong_password: Option<(Error, Instant)>,
+    /// The same for a connector that could not build a client.
+    refused: Option<(Arc<Connector>, Error, Instant)>,
 }
 
 type Connecting = Shared<BoxFuture<'static, Result<Arc<Client>>>>;
@@ -203,9 +205,7 @@ impl Endpoint {
         if let Some(credentials) = &self.source {
             let connector = credentials.load().await?;
             if !self.state.lock().connector.as_ref().is_some_and(|used| Arc::ptr_eq(used, &connector)) {
-                let client = connector.connect(&self.name).await;
-                let (client, login) =
-                    client.map_err(|error| error::from_server(&self.name, error, Operation::Connect))?;
+                let (client, login) = self.build(&connector).await?;
                 let mut state = self.state.lock();
                 state.client = Some(Arc::new(client));
                 state.connector = Some(connector);
@@ -214,6 +214,21 @@ impl Endpoint {
             }
         }
         Ok(self.client().expect("the client was provided by the application or built by the connector"))
+    }
+
+    /// Builds a client. If etcd has just rejected this connector's password, returns that error again instead.
+    async fn build(&self, connector: &Arc<Connector>) -> Result<(Client, Login)> {
+        if let Some((refused, error, tried)) = &self.state.lock().refused
+            && Arc::ptr_eq(refused, connector)
+            && tried.elapsed() < WRONG_PASSWORD_PAUSE
+        {
+            return Err(error.clone());
+        }
+        let built = connector.connect(&self.name).await;
+        let built = built.map_err(|error| error::from_server(&self.name, error, Operation::Connect));
+        let rejection = built.as_ref().err().filter(|error| error::is_wrong_password(error));
+        self.state.lock().refused = rejection.map(|error| (connector.clone(), error.clone(), Instant::now()));
+        built
     }
 
     fn silence(&self) -> Error {

@@ -147,8 +147,8 @@ impl<'a> ElectionWatcher<'a> {
                     report_at.get_or_insert_with(|| tokio::time::Instant::now() + DISCONNECT_GRACE);
                 }
                 Some(WatchEvent::Refused(refusal)) => {
-                    // The watch's error does not distinguish a missing permission (fatal) from a rejected
-                    // login (retried). A read's error does, so try a read.
+                    // The watch's error does not distinguish a missing permission from a rejected login.
+                    // A read's error does, so try a read.
                     return Err(self.first().await.err().filter(error::is_key_forbidden).unwrap_or(refusal));
                 }
                 Some(WatchEvent::Compacted) => return Ok(()),

@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use election_core::backend::ErrorExt;
 use election_core::backend::align_down;
 use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use etcd_client::{
@@ -518,7 +519,8 @@ impl Task {
     fn reject_server_ids(&mut self) -> Error {
         let reason = "the server ignores client-assigned watch ids, as `etcd grpc-proxy` and etcd before 3.4 do: \
                       connect directly to etcd 3.4 or later";
-        let error = error::new(ErrorKind::InvalidConfig, Operation::Observe).with_message(reason);
+        let error =
+            error::new(ErrorKind::InvalidConfig, Operation::Observe).with_message(reason).into_final();
         self.refuse_all(&error);
         error
     }

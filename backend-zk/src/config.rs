@@ -59,8 +59,8 @@ pub struct Config {
     /// **ZooKeeper treats a different password as a different identity**, which is denied access to the old
     /// identity's znodes. So before you change the password, add the new identity to the ACLs of the root, of
     /// `<root>/.sessions`, of the elections, and of `<root>/.checkpoints` and its children. Then restart all
-    /// processes together, because a campaign that queues behind a record of the other identity fails with
-    /// [`PermissionDenied`](election_core::ErrorKind::PermissionDenied).
+    /// processes together, because a candidate cannot wait behind a record of the other identity. Its worker
+    /// retries until that record is gone.
     pub password: Option<Credential>,
     /// If set, TLS is required, and the servers' certificates and names are verified. TLS requires this
     /// crate's `tls-aws-lc-rs` feature, which is called `zk-tls-aws-lc-rs` in `election`. List each server by

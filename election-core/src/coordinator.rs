@@ -129,7 +129,8 @@ impl Coordinator {
     /// - [`Unavailable`](crate::ErrorKind::Unavailable) or [`Timeout`](crate::ErrorKind::Timeout) if the
     ///   service cannot be reached within a bounded time.
     /// - `InvalidConfig` if the name is invalid.
-    /// - `PermissionDenied` if the service denies access.
+    /// - `PermissionDenied` if the service denies access, unless the election
+    ///   [has worked before](crate::ErrorKind#which-errors-end-a-worker).
     /// - `Closed` if the coordinator is closed.
     ///
     /// # Cancel safety

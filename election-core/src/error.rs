@@ -15,7 +15,12 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// ends the worker. In a running service, the same error usually means that an operator has changed something,
 /// and will change it back. So once a process has joined an election, the coordinator reports every error of
 /// the service in that election as [`Unavailable`](Self::Unavailable), with the original kind in the message.
-/// The same applies to an observer after its first event, and to a rejected login after a successful one.
+/// The same applies to an observer after its first event, and to a rejected login after a successful one. The
+/// coordinator remembers an election for as long as a worker, an elector or an observer of that election exists.
+///
+/// Two permissions are separate from joining, so their denial is reported as it is: that for the checkpoint if
+/// no save has succeeded and the first join was within the last [`timeout`](crate::SessionOptions::timeout), and
+/// that to ask a leader to step down.
 ///
 /// Only these errors stay final, because they show that a safety assumption is broken, or that no retry can
 /// help:
@@ -25,7 +30,7 @@ pub type Result<T, E = Error> = std::result::Result<T, E>;
 /// - The address leads to two etcd clusters, to two Raft or Paxos groups, to a re-created Raft group, or back
 ///   to a Redis server that had been replaced.
 /// - A record, a checkpoint or the schema has an unknown format.
-/// - A PostgreSQL pooler mixes up the prepared statements of its clients.
+/// - A PostgreSQL pooler mixes up the prepared statements of its clients, or an etcd proxy their watches.
 /// - The Raft group rejects this process's own member for good.
 /// - The caller's own argument is invalid, the coordinator is [closed](Self::Closed), or its task has panicked.
 ///

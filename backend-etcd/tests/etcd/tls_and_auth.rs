@@ -463,7 +463,7 @@ async fn denied_watches_do_not_starve_the_others() -> Result<()> {
     for election in 0..40 {
         let mut events = worker.elector(&format!("r-{election}"))?.observe();
         event(&mut events).await?;
-        observed.push(tokio::spawn(async move { while let Some(Ok(_)) = events.next().await {} }));
+        observed.push(events);
     }
     let leader = connect_to(&format!("etcd://root:root@{}?ttl=60s", etcd.endpoints()[0])).await?;
     let leadership = win(&leader, "e-x", "leader").await?;
@@ -477,8 +477,19 @@ async fn denied_watches_do_not_starve_the_others() -> Result<()> {
     proxy.heal().await?;
     leadership.resign().await?;
     within(waiting).await???.check()?;
-    for observer in observed {
-        within(observer).await??;
+    for events in &mut observed {
+        event_where(events, |event| matches!(event, LeaderEvent::Disconnected { .. })).await?;
+    }
+    // The observers keep trying, but must stop reopening the stream.
+    testkit::until("a stream that stays open", TIMEOUT, || async {
+        let before = started(&etcd, "Watch").await?;
+        tokio::time::sleep(Duration::from_secs(3)).await;
+        Ok((started(&etcd, "Watch").await? == before).then_some(()))
+    })
+    .await?;
+    auth.role_grant_permission("worker", Permission::read_write(revoked).with_prefix()).await?;
+    for events in &mut observed {
+        event_where(events, |event| *event == LeaderEvent::Vacant).await?;
     }
     Ok(())
 }
@@ -583,5 +594,25 @@ async fn authentication_is_switched_on_and_off_without_an_outage() -> Result<()>
         leader = within(next).await???;
         event_where(&mut events, |event| event.leader().is_some_and(|leader| leader.id == id)).await?;
     }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_password_that_turns_out_to_be_wrong_is_tried_with_a_pause() -> Result<()> {
+    let Some(etcd) = single().await? else { return Ok(()) };
+    let coordinator =
+        connect_to(&format!("etcd://worker:wrong@{}?ttl=2s&timeout=15s", etcd.endpoints()[0])).await?;
+    let elector = coordinator.elector("billing")?;
+    let leader = elector.campaign(candidate("w-1")).await?;
+    enable_auth_for_worker(&etcd, "/election/").await?;
+    let began = tokio::time::Instant::now();
+    let before = logins(&etcd).await?;
+    loss(&leader).await?;
+    for _ in 0..30 {
+        let error = coordinator.candidates("billing").await.unwrap_err();
+        assert!(error.is_retryable() && error.to_string().contains("authentication failed"), "{error}");
+    }
+    let tried = logins(&etcd).await? - before;
+    assert!(tried <= began.elapsed().as_secs_f64() / 2.0 + 2.0, "{tried} logins in {:?}", began.elapsed());
     Ok(())
 }

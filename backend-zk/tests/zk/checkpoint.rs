@@ -2,8 +2,7 @@
 //! deposed.
 
 use crate::common::{
-    ROOT, assert_error, campaign, connect, elector, eventually, open, proxied, records, single, successor,
-    within,
+    ROOT, assert_error, campaign, elector, eventually, open, proxied, records, single, successor, within,
 };
 use election_core::{Checkpoint, Coordinator, ErrorKind};
 use election_zk::Config;
@@ -79,18 +78,18 @@ async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
     let admin = zk.admin_as("admin", "secret").await.unwrap();
     admin.create(CHECKPOINTS, b"").await.unwrap();
     admin.protect(CHECKPOINTS).await.unwrap();
-    // A denied request is retried until the deadline.
-    let coordinator = connect(&zk.authority(), 9000).await;
+    let coordinator = open(&format!("zk://{}?ttl=9s&timeout=30s", zk.authority())).await;
     let elector = elector(&coordinator, "e");
     let leader = campaign(&elector, "a").await;
     let denied = leader.save_checkpoint("first").await.unwrap_err();
-    assert_error(&denied, ErrorKind::Unavailable, &format!("create {CHECKPOINTS} if it is missing"));
+    assert_error(&denied, ErrorKind::PermissionDenied, &format!("create {CHECKPOINTS} if it is missing"));
 
     let remedy = Permission::CREATE | Permission::READ | Permission::WRITE | Permission::DELETE;
     admin.client().set_acl(CHECKPOINTS, &[Acl::new(remedy, AuthId::anyone())], None).await.unwrap();
     leader.save_checkpoint("first").await.unwrap();
 
-    // An unreadable checkpoint must cause an error, instead of being treated as empty.
+    // An unreadable checkpoint must cause an error, instead of being treated as empty. A save has
+    // succeeded by now, so each request is retried until the deadline.
     let assert_denied = |error| assert_error(&error, ErrorKind::Unavailable, "(permission denied)");
     let path = format!("{CHECKPOINTS}/e");
     admin.protect(&path).await.unwrap();

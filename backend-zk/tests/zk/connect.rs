@@ -54,7 +54,7 @@ async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
     let owner = open(&format!("zk://bob:secret@{}?ttl=20s&timeout=10s", zk.authority())).await;
     let leader = campaign(&crate::common::elector(&owner, "open"), "bob").await;
     let error = within("the refusal", elector.campaign(candidate("a"))).await.unwrap_err();
-    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+    assert!(error.is_retryable() && error.to_string().contains("(permission denied)"), "{error}");
     leader.check().unwrap();
 }
 

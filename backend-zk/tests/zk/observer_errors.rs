@@ -1,12 +1,12 @@
-//! Observations that cannot continue end with an error.
+//! Which errors end an observation.
 
 use std::fs;
 
 use crate::common::{ROOT, campaign, elector, next_leader, open, single, start_with, within};
-use election_core::{Error, ErrorKind, LeaderEvents};
+use election_core::{Error, LeaderEvent, LeaderEvents};
 use futures::StreamExt;
 use testkit::zk::ZkOptions;
-use zookeeper_client::{Acl, AuthId, Client, Permission};
+use zookeeper_client::{Acl, Acls, AuthId, Client, Permission};
 
 pub(crate) async fn end(events: &mut LeaderEvents) -> Error {
     within("the end of the stream", async {
@@ -43,7 +43,7 @@ async fn an_observation_ends_when_the_service_has_lost_its_data() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn an_observation_ends_when_read_permission_is_revoked() {
+async fn an_observation_outlasts_a_revoked_read_permission() {
     let Some(zk) = single().await else { return };
     let coordinator = open(&format!("zk://{}?ttl=4s", zk.authority())).await;
     let elector = elector(&coordinator, "closed");
@@ -51,8 +51,10 @@ async fn an_observation_ends_when_read_permission_is_revoked() {
     let mut events = elector.observe();
     assert_eq!(next_leader(&mut events).await.token, leader.token());
     let admin = Client::connect(&zk.authority()).await.unwrap();
-    let acl = [Acl::new(Permission::ALL, AuthId::new("digest", "bob:x"))];
+    let acl = [Acl::new(Permission::ADMIN, AuthId::anyone())];
     admin.set_acl(&format!("{ROOT}/closed"), &acl, None).await.unwrap();
-    let error = end(&mut events).await;
-    assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
+    let event = within("the refusal", events.next()).await.unwrap().unwrap();
+    assert!(matches!(event, LeaderEvent::Disconnected { .. }), "{event:?}");
+    admin.set_acl(&format!("{ROOT}/closed"), &Acls::anyone_all(), None).await.unwrap();
+    assert_eq!(next_leader(&mut events).await.token, leader.token());
 }

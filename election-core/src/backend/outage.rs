@@ -50,7 +50,8 @@ impl Outage {
 /// Makes an error of the service retryable if the same request `has_worked` before, unless the error is
 /// [final](ErrorKind#which-errors-end-a-worker). An operator has probably changed something and will change it
 /// back. Ending every worker would turn that into an outage of the application.
-pub(crate) fn retryable_if(has_worked: bool, error: Error) -> Error {
+#[must_use]
+pub fn retryable_if(has_worked: bool, error: Error) -> Error {
     if !has_worked || error.is_retryable() || error.is_final() {
         return error;
     }

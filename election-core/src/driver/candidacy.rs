@@ -160,8 +160,9 @@ impl<B: Backend> LeaderRecord for Candidacy<B> {
         sequence: u64,
         value: Bytes,
     ) -> BoxFuture<'static, Result<()>> {
+        let tracked = self.tracked.clone();
         self.request(Operation::Checkpoint, move |record| async move {
-            record.save_checkpoint(token, sequence, value).await
+            record.save_checkpoint(token, sequence, value).await.inspect(|()| tracked.saved())
         })
     }
 

@@ -59,12 +59,21 @@ async fn follow<B: Backend>(
     let Shared { backend, sessions, clock, .. } = coordinator;
     let tracker = coordinator.registry.tracker(election);
     let mut backoff = reconnection_backoff(&**backend);
+    let mut is_refused = false;
     loop {
-        let followed = backend.follow(sessions, election, feed).await;
+        let follow = async {
+            check_readable(coordinator, election, is_refused).await?;
+            backend.follow(sessions, election, feed).await
+        };
+        let followed = follow.await;
+        is_refused = followed.as_ref().is_err_and(|error| !error.is_retryable());
         if std::mem::take(&mut feed.has_published) {
             sessions.outage.accepted();
             tracker.observed();
-            backoff.reset();
+            // The service may allow the read and refuse only the watch.
+            if !is_refused {
+                backoff.reset();
+            }
         }
         let is_outage = followed.is_err();
         if let Err(error) = followed {
@@ -87,6 +96,19 @@ async fn follow<B: Backend>(
             () = feed.read_requested(), if is_outage => {}
         }
     }
+}
+
+/// After a refusal, tries a read before the next watch. A refused watch can disturb the other elections: on
+/// etcd, it restarts the stream that all watches share.
+async fn check_readable<B: Backend>(
+    coordinator: &Shared<B>,
+    election: &ElectionName,
+    is_refused: bool,
+) -> Result<()> {
+    if is_refused {
+        coordinator.backend.list(&coordinator.sessions, election).await?;
+    }
+    Ok(())
 }
 
 fn reconnection_backoff(backend: &impl Backend) -> Backoff {
@@ -132,14 +154,20 @@ async fn follow_queue<B: Backend>(
     let Shared { backend, sessions, .. } = coordinator;
     let tracker = coordinator.registry.tracker(election);
     let mut backoff = reconnection_backoff(&**backend);
+    let mut is_refused = false;
     loop {
         let changed = Notify::new();
+        let mut has_listed = false;
+        let watch = async {
+            check_readable(coordinator, election, is_refused).await?;
+            backend.watch_queue(sessions, election, &changed).await
+        };
         let list = async {
             loop {
                 changed.notified().await;
                 let queue = backend.list(sessions, election).await?;
                 tracker.observed();
-                backoff.reset();
+                has_listed = true;
                 latest.send_if_modified(|latest| {
                     let is_new = !matches!(latest, Some(Ok(known)) if *known == queue);
                     *latest = Some(Ok(queue));
@@ -149,9 +177,13 @@ async fn follow_queue<B: Backend>(
         };
         let followed: Result<()> = tokio::select! {
             biased;
-            watched = backend.watch_queue(sessions, election, &changed) => watched,
+            watched = watch => watched,
             listed = list => listed,
         };
+        is_refused = followed.as_ref().is_err_and(|error| !error.is_retryable());
+        if has_listed && !is_refused {
+            backoff.reset();
+        }
         match followed.map_err(|error| coordinator.classify(error, Operation::Observe, Some(election))) {
             Ok(()) => {}
             Err(error) if error.is_retryable() => drop(latest.send_replace(Some(Err(error)))),

@@ -76,7 +76,7 @@ impl<B: Backend> Shared<B> {
         let mut error = error.with_backend(B::BACKEND).during(operation);
         let mut has_worked = self.sessions.outage.was_accepted() && self.backend.rejects_client(&error);
         if let Some(election) = election {
-            has_worked |= self.registry.tracker(election).has_worked(operation);
+            has_worked |= self.registry.tracker(election).has_worked(&error, self.backend.options().timeout);
             error = error.with_election(election);
         }
         retryable_if(has_worked, error)

@@ -102,7 +102,8 @@ pub(super) async fn send_to_key<B: Backend>(
     let name = election.clone();
     let request = request.to_string();
     let send = async move { sender.backend.send(&sender.sessions, &name, &key, &request).await };
-    shared.request(Operation::Transfer, Some(election), send).await
+    // A refusal is not retried even in an election that has worked, because requests need a separate permission.
+    shared.request(Operation::Transfer, None, send).await.map_err(|error| error.with_election(election))
 }
 
 /// Returns the queue position of the candidacy with this key.

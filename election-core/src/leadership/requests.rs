@@ -91,11 +91,12 @@ impl LeadershipHandle {
     /// # Errors
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES).
     ///   The checkpoint is unchanged.
+    /// - [`PermissionDenied`](ErrorKind::PermissionDenied) if a permission is missing at startup.
     /// - [`Refused`](ErrorKind::Refused) if a recipe manages the checkpoint.
     /// - [`NotLeader`](ErrorKind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
     /// - [`Unavailable`](ErrorKind::Unavailable) or [`Timeout`](ErrorKind::Timeout) if the leadership is still valid, but the
     ///   service did not accept the save by the [deadline](Self::valid_until) in force when the request was first sent.
-    ///   A refusal, such as a missing permission, is [retried](ErrorKind#which-errors-end-a-worker) until then, and the
+    ///   A later refusal is [retried](ErrorKind#which-errors-end-a-worker) until then, and the
     ///   message names it.
     ///
     /// After `NotLeader`, `Unavailable` or `Timeout`, the save may or may not take effect. It never takes

@@ -2,10 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, OnceLock};
+use std::time::Duration;
 
 use tokio::sync::watch;
+use tokio::time::Instant;
 
-use crate::error::Operation;
+use crate::error::{Error, ErrorKind, Operation};
 use crate::fencing::FencingToken;
 use crate::leadership::LeadershipHandle;
 use crate::session::deadline::SessionState;
@@ -25,7 +27,8 @@ struct State {
     last_was_connected: bool,
     /// The token of the latest leadership.
     token: Option<FencingToken>,
-    has_joined: bool,
+    first_joined: Option<Instant>,
+    has_saved: bool,
     has_observed: bool,
 }
 
@@ -52,11 +55,20 @@ impl CandidacyTracker {
         self.0.lock().last_was_connected = is_connected;
     }
 
-    /// Returns whether the election has been used in a way that shows that `operation` is configured correctly.
-    /// Observing says nothing about writes, because the process may be allowed only to read.
-    pub(crate) fn has_worked(&self, operation: Operation) -> bool {
+    /// Returns whether the election has been used in a way that rules out a wrong configuration as the cause of
+    /// `error`. `startup` is how long after the first join the process counts as starting.
+    pub(crate) fn has_worked(&self, error: &Error, startup: Duration) -> bool {
         let state = self.0.lock();
-        state.has_joined || (state.has_observed && operation == Operation::Observe)
+        match (error.operation(), error.kind()) {
+            // The checkpoint can have permissions of its own. If the service denies it right after accepting the
+            // first join, the permission was never granted.
+            (Operation::Checkpoint, ErrorKind::PermissionDenied) => {
+                state.has_saved || state.first_joined.is_some_and(|joined| joined.elapsed() >= startup)
+            }
+            // Observing says nothing about writes, because the process may be allowed only to read.
+            (Operation::Observe, _) if state.has_observed => true,
+            _ => state.first_joined.is_some(),
+        }
     }
 
     /// Notes that an observer has received the election's state.
@@ -111,8 +123,13 @@ impl TrackedCandidacy {
         if self.session.set(session.clone()).is_ok() {
             let mut state = self.tracker.0.lock();
             state.sessions.push(session);
-            state.has_joined = true;
+            state.first_joined.get_or_insert_with(Instant::now);
         }
+    }
+
+    /// Notes that the service has accepted a checkpoint.
+    pub(crate) fn saved(&self) {
+        self.tracker.0.lock().has_saved = true;
     }
 
     /// Notes that the candidacy has ended, and that its record has yet to be removed.

@@ -37,7 +37,7 @@ impl Job {
     ///
     /// [`Worker::shutdown`] returns later errors. These include [`Refused`](ErrorKind::Refused) if the
     /// election's checkpoint does not belong to a scheduled job, and
-    /// [`PermissionDenied`](ErrorKind::PermissionDenied) if the service denies saving the checkpoint.
+    /// [`PermissionDenied`](ErrorKind::PermissionDenied) if the service denies saving the checkpoint at startup.
     pub fn spawn<W, F, E>(&self, work: W) -> Result<Worker>
     where
         W: FnMut(Run) -> F + Send + 'static,

@@ -10,7 +10,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::recipe::{ErrorExt, LeadershipExt, Profile, request_turn, should_log};
+use election_core::recipe::{ErrorExt, LeadershipExt, Profile, request_turn, retryable_if, should_log};
 use election_core::{
     Backoff, Candidate, CandidateStatus, Elector, Error, ErrorKind, Leader, Leadership, LeadershipHandle,
     Loss, Operation, Result, StopReason,
@@ -321,11 +321,12 @@ impl Member {
         self.group.shards() - self.roster.assigned()
     }
 
-    /// Logs and ignores an error in a request about the shards, unless the error is final. The member has joined
-    /// its group by then, but the coordinator treats each shard as a separate election that may be misconfigured.
+    /// Logs and ignores a retryable error in a request about the shards. After a refusal, the member leaves and
+    /// rejoins the group. If only this member is refused, the others then take its share.
     fn tolerate(&self, error: Error) -> Result<()> {
-        if error.is_final() {
-            return Err(error);
+        if !error.is_retryable() {
+            // The member has joined its group, but to the coordinator each shard is a new election.
+            return Err(retryable_if(true, error));
         }
         self.warn(&error);
         Ok(())

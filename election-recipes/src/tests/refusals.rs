@@ -4,13 +4,16 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 
 use election_core::memory::{self, Service};
-use election_core::{Candidate, Coordinator, ErrorKind, LeaderEvent, Operation, Result, Worker};
+use election_core::{
+    Candidate, Coordinator, ElectionName, ErrorKind, LeaderEvent, Operation, Result, Worker,
+};
 use futures::StreamExt;
 use metrics_exporter_prometheus::PrometheusBuilder;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 
 use super::{KINDS, SECOND, Spawn, TTL, hold, service};
+use crate::shards::ShardGroup;
 
 /// All kinds except `Closed`, which is final.
 const ERRORS: [ErrorKind; 8] = [
@@ -175,4 +178,24 @@ async fn a_retried_refusal_shows_in_the_error_the_metrics_and_the_readiness() ->
     let error = worker.elector().campaign(Candidate::default()).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("(invalid configuration)"), "{error}");
     Ok(())
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_that_may_not_campaign_for_shards_leaves_them_to_the_others() -> Result<()> {
+    let service = service();
+    let members = ElectionName::new("group.shards")?;
+    let group = |coordinator| ShardGroup::new(coordinator, "group", 4);
+    let [allowed, refused] = [service.connect(), service.connect()];
+    let _allowed = group(&allowed)?.spawn(|_, leadership| hold(leadership))?;
+    sleep(SECOND / 10).await;
+    // The second process is refused only after it has joined the group.
+    memory::fail_requests(&refused, move |operation| {
+        (operation == Operation::Campaign && service.records(&members) == 2)
+            .then_some(ErrorKind::InvalidConfig)
+    });
+    let refused = group(&refused)?.spawn(|_, leadership| hold(leadership))?;
+    sleep(TTL * 30).await;
+    let owners = group(&allowed)?.owners().await?;
+    assert!(owners.iter().all(Option::is_some), "{owners:?}");
+    refused.shutdown().await
 }
