@@ -106,6 +106,13 @@ pub(crate) fn is_wrong_password(error: &Error) -> bool {
     cause(error).is_some_and(|cause| cause.text.contains("authentication failed"))
 }
 
+/// etcd's response to a client without a login while authentication is on.
+pub(crate) const NO_USER: &str = "user name is empty";
+
+pub(crate) fn is_login_missing(error: &Error) -> bool {
+    cause(error).is_some_and(|cause| cause.text.contains(NO_USER))
+}
+
 /// etcd's response to a login while authentication is off.
 pub(crate) const AUTH_IS_OFF: &str = "authentication is not enabled";
 
@@ -178,7 +185,7 @@ fn status_kind(status: &Status) -> ErrorKind {
         Code::DeadlineExceeded | Code::Cancelled => ErrorKind::Timeout,
         Code::Unauthenticated | Code::PermissionDenied => ErrorKind::PermissionDenied,
         Code::InvalidArgument if is_stale_auth_revision(message) => ErrorKind::Unavailable,
-        Code::InvalidArgument if message.contains("auth") || message.contains("user name is empty") => {
+        Code::InvalidArgument if message.contains("auth") || message.contains(NO_USER) => {
             ErrorKind::PermissionDenied
         }
         Code::InvalidArgument
@@ -257,6 +264,8 @@ fn advice(text: &str) -> Option<&'static str> {
         Some(
             "authentication is off in the etcd cluster: remove the user from the provided client, or connect by URL",
         )
+    } else if says(NO_USER) {
+        Some("authentication is on in the etcd cluster: put `user:password@` before the hosts")
     } else if says(COMPACTED) {
         Some("etcd compacted its history during the read: retry, and if this persists, compact less often")
     } else if says("database space exceeded") {

@@ -139,10 +139,11 @@ impl SessionService for Etcd {
             .await
     }
 
-    /// etcd grants permissions per key, so denied access to a key concerns only one election.
+    /// etcd grants permissions per key, so denied access to a key concerns only one election. So does a missing
+    /// login, because etcd 3.4 needs one only for keys, and so accepts the connection without it.
     fn rejects_client(&self, error: &Error) -> bool {
-        error::is_tls_failure(error)
-            || error.kind() == ErrorKind::PermissionDenied && !error::is_key_forbidden(error)
+        let concerns_key = error::is_key_forbidden(error) || error::is_login_missing(error);
+        error::is_tls_failure(error) || (error.kind() == ErrorKind::PermissionDenied && !concerns_key)
     }
 
     async fn stop(&self) {

@@ -16,7 +16,7 @@ use etcd_client::{
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
-use crate::error;
+use crate::error::{self, NO_USER};
 use crate::requests::MAX_RESPONSE_BYTES;
 use crate::servers::Servers;
 
@@ -117,9 +117,6 @@ fn changes(response: &WatchResponse) -> Vec<Change> {
 /// A watch ends after this many consecutive denials. A single denial is not conclusive: older servers also answer a
 /// stale auth token with "permission denied", and a refreshed token goes stale again if etcd's users change once more.
 const MAX_REFUSALS: u8 = 5;
-
-/// The error text that a server with authentication enabled returns to a client without credentials.
-const NO_USER: &str = "user name is empty";
 
 /// Receives a watcher's events. It runs on the stream's task, so it must not block.
 type Sink = Box<dyn FnMut(WatchEvent) + Send + Sync>;

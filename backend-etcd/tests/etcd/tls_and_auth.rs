@@ -574,6 +574,19 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn authentication_is_switched_on_and_off_without_an_outage() -> Result<()> {
     let Some(etcd) = single().await? else { return Ok(()) };
+    switch_authentication(etcd).await
+}
+
+/// etcd 3.4 grants leases without a login, and rejects auth tokens while authentication is off.
+#[tokio::test(flavor = "multi_thread")]
+async fn on_the_oldest_etcd_authentication_is_switched_without_an_outage() -> Result<()> {
+    if !need::has(Tool::OldestEtcd) {
+        return Ok(());
+    }
+    switch_authentication(Etcd::start(EtcdOptions::new().oldest()).await?).await
+}
+
+async fn switch_authentication(etcd: Etcd) -> Result<()> {
     let url = format!("etcd://worker:s3cret@{}?ttl=10s&timeout=15s", etcd.endpoints()[0]);
     let processes = [connect_to(&url).await?, connect_to(&url).await?];
     let mut events = connect_to(&url).await?.elector("billing")?.observe();
@@ -594,6 +607,12 @@ async fn authentication_is_switched_on_and_off_without_an_outage() -> Result<()>
         leader = within(next).await???;
         event_where(&mut events, |event| event.leader().is_some_and(|leader| leader.id == id)).await?;
     }
+    let without_login = async {
+        let coordinator = connect_to(&url.replace("worker:s3cret@", "")).await?;
+        coordinator.elector("billing")?.campaign(candidate("w-4")).await
+    };
+    let error = within(without_login).await?.unwrap_err();
+    assert!(!error.is_retryable() && error.to_string().contains("`user:password@`"), "{error}");
     Ok(())
 }
 

@@ -43,8 +43,8 @@ pub(crate) struct SessionOptions {
     ///
     /// The grace time ends before the leadership's deadline, and may be at most a fifth of the TTL. If the
     /// URL has no `ttl`, the TTL is raised to fit. For example, Raft and Paxos default to a TTL of 2s and a
-    /// grace time of 200ms, and --grace 1s raises their TTL to 5s. On Redis, more than 3s requires a higher
-    /// `max_ttl`.
+    /// grace time of 200ms, and --grace 1s raises their TTL to 5s. On Redis, more than 3s (2s with
+    /// `replicas=yes`) requires a higher `max_ttl`.
     ///
     /// For processes that outlive COMMAND, the default is at least 500ms. For a transfer, see --stop-timeout.
     /// `elect cron` defaults to a TTL of 60s, or to the backend's limit if that is lower.

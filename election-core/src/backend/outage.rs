@@ -59,7 +59,7 @@ pub fn retryable_if(has_worked: bool, error: Error) -> Error {
     counter!("election_refusals_total", "kind" => kind.to_string().replace(' ', "_")).increment(1);
     let advice = match kind {
         ErrorKind::PermissionDenied => {
-            ". Credential files are reloaded automatically, but a new password in the URL needs a restart"
+            ". If the password has changed: a file is reloaded automatically, but a URL needs a restart"
         }
         _ => "",
     };
