@@ -63,11 +63,13 @@ pub(super) fn job_parameters(grace: Option<Duration>, url: &str) -> Result<Vec<S
     let (name, limit) = match scheme {
         // Only state a preference: the TTL limit is stored in the database, which may be unreachable now.
         "postgres" | "postgresql" => ("preferred_ttl", JOB_TTL),
+        // With replicas, `max_ttl - ttl` is the time that the address may take to follow a failover. A longer TTL
+        // would shorten that time without the user's knowledge.
+        "redis" | "rediss" if matches!(parameter(url, "replicas").as_deref(), Some("yes" | "true")) => {
+            ("ttl", default)
+        }
         "redis" | "rediss" => {
-            let max_ttl = url::duration("max_ttl", parameter(url, "max_ttl").as_deref().unwrap_or("15s"))?;
-            let has_replicas = matches!(parameter(url, "replicas").as_deref(), Some("yes" | "true"));
-            // With replicas, `max_ttl` also covers the time that the address takes to follow a failover.
-            ("ttl", max_ttl.saturating_sub(Duration::from_secs(if has_replicas { 5 } else { 0 })))
+            ("ttl", url::duration("max_ttl", parameter(url, "max_ttl").as_deref().unwrap_or("15s"))?)
         }
         "paxos" | "paxos+tls" => ("ttl", Duration::from_secs(5)),
         // The ZooKeeper servers' default limit. Asking for more would log a warning, which cron would mail.
@@ -190,17 +192,11 @@ mod tests {
     #[test]
     fn the_ttl_of_jobs_stays_within_the_limit_of_the_backend() -> Result<()> {
         let (redis, paxos) = (election::redis::Config::default().max_ttl, election::paxos::MAX_TTL);
-        let lag = election::redis::Config::MIN_ADDRESS_LAG;
         for (url, grace, expected) in [
             ("redis://h", 0, format!("ttl={}ms&margin=100ms&poll=1000ms", redis.as_millis())),
             ("paxos://h", 0, format!("ttl={}ms&margin=20ms", paxos.as_millis())),
             ("redis://h?max_ttl=5m&poll=2s&margin=1s", 0, "ttl=60000ms".into()),
-            ("redis://h?replicas=yes", 0, String::new()),
-            (
-                "redis://h?replicas=yes&max_ttl=30s&poll=2s&margin=1s",
-                0,
-                format!("ttl={}ms", 30_000 - lag.as_millis()),
-            ),
+            ("redis://h?replicas=yes&max_ttl=40s", 0, String::new()),
             ("postgres://h", 1, "preferred_ttl=60000ms&margin=50ms".into()),
             ("etcd://h", 20, String::new()),
         ] {
