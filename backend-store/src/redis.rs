@@ -1,4 +1,5 @@
-//! Leader election on Redis 6.2 or later, or on Valkey: one primary, without Sentinel or Cluster.
+//! Leader election on Redis 6.2 or later, or on Valkey: one primary at one address. The addresses of Sentinel and
+//! Cluster are refused.
 //!
 //! All cells are fields of one hash, so a flush or an eviction removes either all cells or none. Redis can
 //! lose confirmed writes in a flush, an eviction, a restart or a failover. Each request detects such a loss

@@ -108,8 +108,13 @@ impl Session {
         // Stop retrying well before the session's deadline. Otherwise the caller would get an error about the
         // expired session instead of the store's error.
         let options = &session.config().session;
-        let created = Retry::within(options.timeout.min(options.ttl / 2)).run(|| session.write()).await?;
-        Ok((session, created))
+        let created = Retry::within(options.timeout.min(options.ttl / 2)).run(|| session.write()).await;
+        // The cell exists if only the witness has failed. Every process may be in that state, and then none is
+        // left to delete the cells of the others.
+        if created.is_err() && session.confirmed.lock().0.is_some() {
+            let _ = session.process.connection.delete(&session.id.key()).await;
+        }
+        Ok((session, created?))
     }
 
     /// Tests the store, and fails if it ignores the conditions of writes or does not allow deletes. Returns
@@ -236,11 +241,17 @@ impl Session {
                 }
                 Ok(())
             }
-            ProbeResult::Earlier(_) => Err(error(
-                ErrorKind::Unavailable,
-                "the address leads to a previous primary, so the renewal does not count: point the address at the current \
-                 primary, or stop one of the two servers",
-            )),
+            ProbeResult::Earlier(_) => {
+                // Reconnect, so that the connection's own check ends the process if the address has moved back.
+                if is_opening {
+                    connection.discard();
+                }
+                Err(error(
+                    ErrorKind::Unavailable,
+                    "the address leads to a previous primary, so the renewal does not count: point the address at the \
+                     current primary, or stop one of the two servers",
+                ))
+            }
             ProbeResult::New(other) => {
                 self.state.end(Loss::Replaced);
                 connection.discard();

@@ -11,7 +11,7 @@ use futures::{StreamExt, TryStreamExt, stream};
 use testkit::proxy::Proxy;
 use testkit::redis::{Redis, RedisOptions};
 use testkit::store::Cells;
-use testkit::until;
+use testkit::{until, within};
 use tokio::time::sleep;
 
 use crate::support::{
@@ -155,6 +155,48 @@ async fn a_stale_address_fails_renewals_but_ends_no_session() -> Result<()> {
     testkit::log::line(&["leads to a previous primary"]).await?;
     address.redirect(&new.authority()).await?;
     renewed(&leader).await
+}
+
+on_redis_and_valkey!(a_refused_login_ends_the_leadership_and_leaves_no_sessions_behind);
+async fn a_refused_login_ends_the_leadership_and_leaves_no_sessions_behind(
+    options: RedisOptions,
+) -> Result<()> {
+    let (server, _) = start_redis(options, max_ttl()).await?;
+    server.run("ACL SETUSER app on >secret ~* &* +@all").await?;
+    let address = Proxy::to(&server.authority()).await?;
+    let process = connect(&url(&address).replace("://", "://app:secret@")).await?;
+    let leader = lead(&process).await?;
+    // The open connection stays logged in, so only the witnesses fail.
+    server.run("ACL SETUSER app <secret >rotated").await?;
+    within("the loss", PATIENCE, leader.ended()).await?;
+    let error = process.elector(ELECTION)?.campaign(Candidate::default()).await.unwrap_err();
+    assert!(error.is_retryable(), "{error}");
+    let keys: Vec<String> = server.ask(&format!("HKEYS {ROOT}")).await?;
+    // One attempt may be in progress.
+    assert!(keys.iter().filter(|key| key.starts_with("session.")).count() <= 1, "{keys:?}");
+    server.run("ACL SETUSER app >secret").await?;
+    lead(&process).await.map(drop)
+}
+
+on_redis_and_valkey!(an_address_that_moves_back_to_a_running_primary_ends_the_worker);
+async fn an_address_that_moves_back_to_a_running_primary_ends_the_worker(
+    options: RedisOptions,
+) -> Result<()> {
+    let (old, _) = start_redis(options.clone(), max_ttl()).await?;
+    let (new, _) = start_redis(options, max_ttl()).await?;
+    let address = Proxy::to(&old.authority()).await?;
+    let process = connect(&url(&address)).await?;
+    // A process settles on a server at its first renewal there.
+    let before = lead(&process).await?;
+    renewed(&before).await?;
+    address.redirect(&new.authority()).await?;
+    within("the loss", PATIENCE, before.ended()).await?;
+    renewed(&lead(&process).await?).await?;
+    let worker = process.worker(ELECTION).spawn_flag()?;
+    address.redirect(&old.authority()).await?;
+    let error = within("the worker's end", PATIENCE, worker.join()).await?.unwrap_err();
+    assert!(error.to_string().contains("restart this process"), "{error}");
+    Ok(())
 }
 
 on_redis_and_valkey!(a_process_that_starts_while_the_address_alternates_finds_the_new_primary);
