@@ -42,8 +42,8 @@ pub(crate) async fn follow(
             return Err(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message("not connected to ZooKeeper: no session is open"));
         }
     };
-    let is_permanent = backend.outage_is_permanent.load(Ordering::SeqCst);
-    let session = found.map_err(|error| if is_permanent { feed.fail(error) } else { error })?;
+    let is_misconfigured = !feed.has_worked() && backend.outage_is_permanent.load(Ordering::SeqCst);
+    let session = found.map_err(|error| if is_misconfigured { feed.fail(error) } else { error })?;
     let mut watcher = ElectionWatcher { config: &backend.config, session: &session, election, newest: None };
     tokio::select! {
         biased;

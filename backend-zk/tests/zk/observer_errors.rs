@@ -5,6 +5,9 @@ use std::fs;
 use crate::common::{ROOT, campaign, elector, next_leader, open, single, start_with, within};
 use election_core::{Error, LeaderEvent, LeaderEvents};
 use futures::StreamExt;
+use testkit::log;
+use testkit::proxy::Proxy;
+use testkit::tls::Certificates;
 use testkit::zk::ZkOptions;
 use zookeeper_client::{Acl, Acls, AuthId, Client, Permission};
 
@@ -57,4 +60,26 @@ async fn an_observation_outlasts_a_revoked_read_permission() {
     assert!(matches!(event, LeaderEvent::Disconnected { .. }), "{event:?}");
     admin.set_acl(&format!("{ROOT}/closed"), &Acls::anyone_all(), None).await.unwrap();
     assert_eq!(next_leader(&mut events).await.token, leader.token());
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn an_observation_outlasts_a_port_that_requires_tls_for_a_while() {
+    log::record();
+    let certificates = Certificates::new("worker").unwrap();
+    let Some(zk) = start_with(ZkOptions::new().fast().tls(&certificates)).await else { return };
+    let port = Proxy::to(&zk.authority()).await.unwrap();
+    let coordinator = open(&format!("zk://{}?ttl=2s&timeout=1s", port.endpoint())).await;
+    let elector = elector(&coordinator, "tls");
+    let before = campaign(&elector, "a").await;
+    let mut events = elector.observe();
+    assert_eq!(next_leader(&mut events).await.token, before.token());
+
+    port.redirect(&zk.secure_endpoints()[0]).await.unwrap();
+    port.cut().await.unwrap();
+    port.heal().await.unwrap();
+    log::line(&["cannot observe the election, retrying", &port.endpoint(), "`zks://`"]).await.unwrap();
+    port.redirect(&zk.authority()).await.unwrap();
+    let other = open(&format!("zk://{}", zk.authority())).await;
+    let after = campaign(&crate::common::elector(&other, "tls"), "b").await;
+    assert_eq!(next_leader(&mut events).await.token, after.token());
 }

@@ -66,6 +66,8 @@ pub struct LeaderFeed {
     down_since: Option<Instant>,
     /// Whether the current call of `follow` has published a state.
     pub(crate) has_published: bool,
+    /// Whether any call has.
+    has_worked: bool,
     pub(crate) has_failed: bool,
 }
 
@@ -84,6 +86,7 @@ impl LeaderFeed {
             highest: None,
             down_since: None,
             has_published: false,
+            has_worked: false,
             has_failed: false,
         };
         (feed, Arc::new(SharedWatch { read_requests, state: receiver }))
@@ -146,8 +149,16 @@ impl LeaderFeed {
         }
         self.down_since = None;
         self.has_published = true;
+        self.has_worked = true;
         self.send(leader.map_or(LeaderEvent::Vacant, LeaderEvent::Elected));
         Ok(())
+    }
+
+    /// Returns whether a state has been published. After that, a refusal of the service must not
+    /// [end](Self::fail) the streams.
+    #[must_use]
+    pub fn has_worked(&self) -> bool {
+        self.has_worked
     }
 
     /// Reports to all observers that the service is unreachable. Repeated calls keep the first `since` of the outage.
