@@ -95,12 +95,22 @@ impl EnsembleCheck {
             let conflict = self.not_one_ensemble(config, &foreign);
             return Err(invalid(self.conflict.insert(conflict).as_str()));
         }
-        let mut addresses = addresses.iter();
-        self.unverified.retain(|_| {
-            let addresses = addresses.next();
-            !answers.iter().any(|(address, _)| addresses.is_some_and(|all| all.contains(*address)))
-        });
+        let confirmed = answers.into_iter().map(|(address, _)| address.clone()).collect();
+        self.mark_verified(&addresses, &confirmed);
         Ok(())
+    }
+
+    /// Removes the servers that have confirmed the session from `unverified`. `addresses` holds the addresses of
+    /// each unverified server.
+    ///
+    /// One address usually suffices, because a name may have addresses on which no server listens. After a
+    /// conflict, all are required, because a silent one may belong to the other ensemble.
+    fn mark_verified(&mut self, addresses: &[BTreeSet<String>], confirmed: &BTreeSet<String>) {
+        let needs_all = self.conflict.is_some();
+        let is_verified =
+            |all: &BTreeSet<String>| !all.is_disjoint(confirmed) && (!needs_all || all.is_subset(confirmed));
+        let mut addresses = addresses.iter();
+        self.unverified.retain(|_| !addresses.next().is_some_and(is_verified));
     }
 
     /// Resolves a host name, which may stand for several servers. With TLS the name is returned unresolved,
@@ -145,5 +155,25 @@ impl EnsembleCheck {
              ensemble would elect its own leader: list only the servers of one ensemble",
             config.server_list()
         )
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn after_a_conflict_every_address_of_a_name_must_confirm_the_session() {
+        let set = |addresses: &[&str]| addresses.iter().map(ToString::to_string).collect::<BTreeSet<_>>();
+        let is_verified = |conflict: Option<&str>, addresses: &[&str], confirmed: &[&str]| {
+            let conflict = conflict.map(String::from);
+            let mut check = EnsembleCheck { unverified: vec!["zk".into()], conflict, ..Default::default() };
+            check.mark_verified(&[set(addresses)], &set(confirmed));
+            check.unverified.is_empty()
+        };
+        assert!(is_verified(None, &["a", "b"], &["a"]));
+        assert!(is_verified(Some("conflict"), &["a", "b"], &["a", "b"]));
+        assert!(!is_verified(Some("conflict"), &["a", "b"], &["a"]), "SAFETY BROKEN: b was silent");
+        assert!(!is_verified(Some("conflict"), &[], &["a"]), "SAFETY BROKEN: the lookup failed");
     }
 }
