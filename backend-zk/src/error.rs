@@ -40,7 +40,7 @@ impl From<ClientError> for Error {
             zk::Error::QuotaExceeded => {
                 base.with_message("the root znode's quota is exceeded: raise the quota, or wait until other candidates have left")
             }
-            zk::Error::Unimplemented => base.with_message("the server is too old: this request needs ZooKeeper 3.6 or later"),
+            zk::Error::Unimplemented => base.with_message("the server does not implement this request: use Apache ZooKeeper 3.6 or later"),
             zk::Error::NotReadOnly => base.with_message("the server is read-only because it has no quorum"),
             zk::Error::UnexpectedErrorCode(EPHEMERAL_ON_LOCAL_SESSION) => base.with_message(
                 "the server refuses to create ephemeral znodes on a local session (`EphemeralOnLocalSession`): set \
