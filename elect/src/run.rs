@@ -1,16 +1,19 @@
 //! `elect run`: runs a command while this process leads. [`crate::supervise`] shows the processes involved.
 
-use std::{sync::OnceLock, time::Duration};
+use std::{
+    sync::{Arc, OnceLock},
+    time::Duration,
+};
 
 use anyhow::{Result, bail};
 use clap::Args;
-use election::{Coordinator, Leadership, clock::Instant};
+use election::{Coordinator, Elector, Leadership, clock::Instant};
 use election_core::{
     Backoff,
     backend::{ErrorExt, should_log},
 };
 use futures::{TryFutureExt, future::OptionFuture};
-use tokio::time::sleep;
+use tokio::{sync::OnceCell, time::sleep};
 
 use crate::{
     exit,
@@ -98,12 +101,13 @@ impl Run {
     ) -> Result<u8> {
         let limits = Limits { stop_timeout: self.stop_timeout, ..Limits::default() };
         let mut resignation = None;
+        let elector = OnceCell::new();
         loop {
             let turn = async {
                 if let Some(Err(error)) = OptionFuture::from(resignation.take()).await {
                     tracing::warn!(%error, "the coordination service did not confirm the resignation");
                 }
-                self.wait_for_turn(session).await
+                self.wait_for_turn(session, &elector).await
             };
             let turn = tokio::select! {
                 biased;
@@ -123,15 +127,23 @@ impl Run {
     }
 
     /// Connects and campaigns, until this process is elected or gives up because of `--wait`.
-    async fn wait_for_turn(&self, session: &Session<'_>) -> Result<Turn> {
+    ///
+    /// `elector` outlives the turn, so that the coordinator remembers that this election has worked, and makes
+    /// later refusals retryable.
+    async fn wait_for_turn(
+        &self,
+        session: &Session<'_>,
+        elector: &OnceCell<Arc<dyn Elector>>,
+    ) -> Result<Turn> {
         let give_up_at = self.wait.map(|wait| Instant::now() + wait);
         let coordinator = session.connect().await?;
         let election = self.supervision.election.as_str();
+        let elector = &**elector.get_or_try_init(async || coordinator.elector(election)).await?;
         let id = session.candidate.id().as_str();
         if session.is_verbose {
             tracing::info!(event = "waiting", election, id, "waiting for the leadership");
         }
-        let Some(give_up_at) = give_up_at else { return self.campaign(coordinator, session).await };
+        let Some(give_up_at) = give_up_at else { return Self::campaign(elector, session).await };
         let began = Instant::now();
         // The candidate that was first in the queue when `--wait` elapsed.
         let ahead = OnceLock::new();
@@ -156,7 +168,7 @@ impl Run {
         };
         let leader = tokio::select! {
             biased;
-            turn = self.campaign(coordinator, session) => match (turn?, ahead.get()) {
+            turn = Self::campaign(elector, session) => match (turn?, ahead.get()) {
                 // Another candidate led when `--wait` elapsed, and we won within half a TTL of starting to
                 // wait. That is too soon for it to have missed a renewal, so it has finished its run and
                 // resigned. Do not repeat that run.
@@ -177,8 +189,7 @@ impl Run {
     }
 
     /// Campaigns until this process leads with enough time left to start COMMAND.
-    async fn campaign(&self, coordinator: &Coordinator, session: &Session<'_>) -> Result<Turn> {
-        let elector = coordinator.elector(self.supervision.election.as_str())?;
+    async fn campaign(elector: &dyn Elector, session: &Session<'_>) -> Result<Turn> {
         let mut backoff = Backoff::default();
         loop {
             match elector.campaign(session.candidate.clone()).await {

@@ -62,7 +62,7 @@ pub(crate) use on_backends;
 pub(crate) struct Site {
     pub(crate) service: Arc<dyn Service>,
     backend: Backend,
-    root: String,
+    pub(crate) root: String,
     /// A directory for the test's files.
     pub(crate) folder: WorkDir,
     stalls: Stalls,

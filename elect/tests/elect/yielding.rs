@@ -5,6 +5,7 @@ use std::fs;
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 use serde_json::{Value, json};
+use zookeeper_client::{Acl, Acls, AuthId, Client, Permission};
 
 use crate::{
     run::{UNTIL_GO, shell, wrapped},
@@ -47,6 +48,23 @@ async fn a_transfer_stops_the_command_which_saves_and_its_machine_waits_again(si
     assert_eq!(lines(&site, "led"), ["a after ", "c after a", "a after c"]);
     first.logs("transferred").await?;
     Ok(())
+}
+
+// ZooKeeper can refuse the campaigns of one election and still allow its transfers.
+on_backends!(after_a_step_down_a_refused_campaign_is_retried: zk = Zk);
+async fn after_a_step_down_a_refused_campaign_is_retried(site: Site) -> Result<()> {
+    let election = site.election("e");
+    let first = worker(&site, &["--id", "a"], 1).await?;
+    led(&site, 1).await?;
+    let _second = worker(&site, &["--id", "b"], 2).await?;
+    let admin = Client::connect(&site.service.endpoints()[0]).await?;
+    let znode = format!("/{}/{election}", site.root);
+    let all_but_create = Permission::READ | Permission::WRITE | Permission::DELETE | Permission::ADMIN;
+    admin.set_acl(&znode, &[Acl::new(all_but_create, AuthId::anyone())], None).await?;
+    finish(&site.elect(&["transfer", &election])).await?.assert_code(0);
+    first.logs("refuses it now").await?;
+    admin.set_acl(&znode, &Acls::anyone_all(), None).await?;
+    site.candidates(&election, 2).await.map(drop)
 }
 
 #[tokio::test]
