@@ -1,6 +1,7 @@
 //! [`Api`]: sends requests to the API server. Each request has a timeout and respects `Retry-After`.
 
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use std::time::Duration;
 
 use election_core::backend::url::encode;
@@ -42,6 +43,7 @@ pub(crate) struct Api {
     resumes: Arc<Mutex<Instant>>,
     /// The longest wait for `Retry-After`, so that one throttled request cannot cause the loss of a leadership.
     longest_pause: Duration,
+    namespace_existed: Arc<AtomicBool>,
 }
 
 impl Api {
@@ -55,7 +57,13 @@ impl Api {
             connection: Arc::new(connection),
             resumes: Arc::new(Mutex::new(Instant::now())),
             longest_pause: config.timing().attempt_timeout,
+            namespace_existed: Arc::default(),
         })
+    }
+
+    /// Returns whether a write has shown that the namespace existed. A list also succeeds in a missing namespace.
+    pub(crate) fn namespace_existed(&self) -> bool {
+        self.namespace_existed.load(Relaxed)
     }
 
     pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
@@ -91,7 +99,9 @@ impl Api {
     }
 
     async fn write(&self, conflicts: &[u16], verb: &str, request: Request) -> Result<Option<Lease>> {
-        self.send_unless(conflicts, &self.action(verb), request).await
+        let stored = self.send_unless(conflicts, &self.action(verb), request).await?;
+        self.namespace_existed.fetch_or(stored.is_some(), Relaxed);
+        Ok(stored)
     }
 
     pub(crate) async fn delete(&self, name: &str) -> Result<()> {

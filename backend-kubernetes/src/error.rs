@@ -74,6 +74,12 @@ struct Status {
 #[error("{0}")]
 struct ForeignResponse(String);
 
+/// Returns whether the error is a 404, which means that the namespace is missing. Requests for a Lease that may not
+/// exist handle 404 themselves, and never return it as an error.
+pub(crate) fn is_namespace_missing(error: &Error) -> bool {
+    error.downcast_ref::<Status>().is_some_and(|status| status.code == 404)
+}
+
 /// Why a request has failed.
 pub(crate) enum Failure {
     Status {

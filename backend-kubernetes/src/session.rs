@@ -21,7 +21,7 @@ use futures::future::join;
 
 use crate::api::{Api, retry};
 use crate::election::{Election, all, remove_records};
-use crate::error::{BACKEND, is_over_quota};
+use crate::error::{BACKEND, is_namespace_missing, is_over_quota};
 use crate::lease::{ElectionLease, Record};
 use crate::object::{ByteString, Lease, OwnerReference};
 use crate::revoker::Revoker;
@@ -238,11 +238,15 @@ impl SessionService for Kubernetes {
         Revoker { api: self.api.clone(), timing: self.timing }.remove(handle).await
     }
 
-    /// `connect` also succeeds for a process that may only read, so a denied write concerns the whole client only
-    /// if the process was found to have the permissions.
+    /// All elections share the Role and the namespace. But `connect` also succeeds for a process that may only
+    /// read, and in a missing namespace, so a refused write counts only if writes were possible before.
     fn rejects_client(&self, error: &Error) -> bool {
-        error.kind() == ErrorKind::PermissionDenied
-            && (self.permissions.are_complete() || error.operation() == Operation::Observe)
+        match error.kind() {
+            ErrorKind::PermissionDenied => {
+                self.permissions.are_complete() || error.operation() == Operation::Observe
+            }
+            _ => is_namespace_missing(error) && self.api.namespace_existed(),
+        }
     }
 
     async fn stop(&self) {

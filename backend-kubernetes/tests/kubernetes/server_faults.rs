@@ -322,6 +322,8 @@ async fn a_namespace_that_is_deleted_and_created_again_is_retried() -> Result<()
         Ok(error.to_string().contains("the namespace exists").then_some(()))
     };
     until("an error that names the namespace", HANG, refused).await?;
+    let error = coordinator.elector("never-joined")?.campaign(Candidate::default()).await.unwrap_err();
+    ensure!(error.is_retryable(), "{error}");
     admin.kubectl(&["create", "namespace", admin.namespace()]).await?;
     lead(&coordinator).await.map(drop)
 }
