@@ -9,6 +9,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use testkit::{need::Tool, postgres::Postgres, until};
 use tokio::time::{Instant, sleep, timeout};
+use zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
 
 use crate::{
     cron::once,
@@ -265,18 +266,11 @@ async fn a_sidecar_that_fails_keeps_its_answer_valid_too() -> Result<()> {
 on_backends!(an_election_that_fails_is_reported_and_stops_no_other: zk = Zk);
 async fn an_election_that_fails_is_reported_and_stops_no_other(site: Site) -> Result<()> {
     let (ours, private) = (site.election("ours"), site.election("private"));
-    // The user `bob` joins second, so that its ACL is only on its record, and not on the election's znode.
-    let elector = election::connect(&site.url()).await?.elector(&private)?;
-    let first = elector.campaign(Candidate::new("first")?).await?;
-    let bob = election::connect(&site.url().replace("://", "://bob:secret@")).await?;
-    let elector = bob.elector(&private)?;
-    let unreadable = tokio::spawn(async move { elector.campaign(Candidate::new("bob")?).await });
-    until("Bob's record", PATIENCE, || async {
-        Ok((bob.candidates(&private).await?.len() == 2).then_some(()))
-    })
-    .await?;
-    first.resign().await?;
-    let unreadable = unreadable.await??;
+    // The sidecar must be refused before it joins, because the coordinator retries any later refusal.
+    let admin = zookeeper_client::Client::connect(&site.service.endpoints()[0]).await?;
+    let znode = format!("/{}/{private}", site.root);
+    admin.mkdir(&znode, &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
+    admin.set_acl(&znode, &[Acl::new(Permission::ADMIN, AuthId::anyone())], None).await?;
 
     let server = Server::start(&site, &["--campaign", &ours, &private]).await?;
     let token = server.leader(200, "").await?["leader"]["token"].clone();
@@ -287,7 +281,7 @@ async fn an_election_that_fails_is_reported_and_stops_no_other(site: Site) -> Re
     let report = Events::of(&server).await?.next(|report| report["failed"] == true).await?;
     assert_eq!(report["election"], private);
 
-    unreadable.resign().await?;
+    admin.set_acl(&znode, &Acls::anyone_all(), None).await?;
     server.answers(&format!("/leader/{private}"), 200, "").await?;
     server.answers("/metrics", 200, &format!("elect_ready{{election=\"{private}\"}} 1\n")).await?;
     assert_eq!(server.leader(200, "").await?["leader"]["token"], token);
