@@ -5,6 +5,7 @@ use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
 use metrics::counter;
 use tokio::time::Instant;
 
+use super::SessionService;
 use crate::error::{Error, ErrorExt, ErrorKind};
 use crate::util::mutex::Mutex;
 
@@ -23,8 +24,9 @@ impl Outage {
         self.was_accepted.store(true, Relaxed);
     }
 
-    pub(crate) fn was_accepted(&self) -> bool {
-        self.was_accepted.load(Relaxed)
+    /// Returns whether `error` rejects the whole client, although the service has accepted it before.
+    pub(crate) fn is_locked_out(&self, service: &impl SessionService, error: &Error) -> bool {
+        self.was_accepted.load(Relaxed) && service.rejects_client(error)
     }
 
     /// Starts an outage, after a lost session or a failure to connect or to campaign. The outage lasts until

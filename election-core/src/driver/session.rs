@@ -148,10 +148,6 @@ impl<S: SessionService> SessionTask<S> {
         *self.closing.borrow() || self.closing.has_changed().is_err()
     }
 
-    fn is_locked_out(&self, error: &Error) -> bool {
-        self.outage.was_accepted() && self.service.rejects_client(error)
-    }
-
     /// Opens a session, retrying indefinitely. Returns `None` if the coordinator is closed.
     async fn open(&mut self, has_opened: bool) -> Option<Arc<S::Session>> {
         let mut closing = self.closing.clone();
@@ -178,7 +174,9 @@ impl<S: SessionService> SessionTask<S> {
                             .with_message("opening a session took longer than its TTL: if the service is always this slow, raise `ttl`")
                     }
                     Err(error) if error.kind() == ErrorKind::Closed => return None,
-                    Err(error) => retryable_if(has_opened || self.is_locked_out(&error), error),
+                    Err(error) => {
+                        retryable_if(has_opened || self.outage.is_locked_out(&*self.service, &error), error)
+                    }
                 };
                 if should_log(&error.reason()) {
                     tracing::warn!(backend = S::BACKEND, %error, "cannot open a session");
@@ -288,7 +286,8 @@ impl<S: SessionService> SessionTask<S> {
             let attempt = || async {
                 // Boxed, because the future is large and rarely needed.
                 let revoked = Box::pin(self.service.revoke(current, &handle)).await;
-                revoked.map_err(|error| retryable_if(self.is_locked_out(&error), error))
+                revoked
+                    .map_err(|error| retryable_if(self.outage.is_locked_out(&*self.service, &error), error))
             };
             if let Err(error) = Retry::forever().retry_if(Error::is_retryable).run(attempt).await {
                 tracing::debug!(%error, "cannot remove an ended session: it will expire with its TTL");

@@ -74,7 +74,7 @@ impl<B: Backend> Shared<B> {
         election: Option<&ElectionName>,
     ) -> Error {
         let mut error = error.with_backend(B::BACKEND).during(operation);
-        let mut has_worked = self.sessions.outage.was_accepted() && self.backend.rejects_client(&error);
+        let mut has_worked = self.sessions.outage.is_locked_out(&*self.backend, &error);
         if let Some(election) = election {
             has_worked |= self.registry.tracker(election).has_worked(&error, self.backend.options().timeout);
             error = error.with_election(election);
