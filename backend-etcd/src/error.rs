@@ -41,6 +41,10 @@ fn cause(error: &Error) -> Option<&Cause> {
     error.downcast_ref()
 }
 
+fn cause_contains(error: &Error, text: &str) -> bool {
+    cause(error).is_some_and(|cause| cause.text.contains(text))
+}
+
 /// Returns whether the error's message already has advice specific to its cause.
 pub(crate) fn has_advice(error: &Error) -> bool {
     cause(error).is_some_and(|cause| advice(&cause.text).is_some())
@@ -103,28 +107,28 @@ pub(crate) fn is_tls_failure(error: &Error) -> bool {
 
 /// Returns whether etcd rejected the password.
 pub(crate) fn is_wrong_password(error: &Error) -> bool {
-    cause(error).is_some_and(|cause| cause.text.contains("authentication failed"))
+    cause_contains(error, "authentication failed")
 }
 
 /// etcd's response to a client without a login while authentication is on.
 pub(crate) const NO_USER: &str = "user name is empty";
 
 pub(crate) fn is_login_missing(error: &Error) -> bool {
-    cause(error).is_some_and(|cause| cause.text.contains(NO_USER))
+    cause_contains(error, NO_USER)
 }
 
 /// etcd's response to a login while authentication is off.
 pub(crate) const AUTH_IS_OFF: &str = "authentication is not enabled";
 
 pub(crate) fn is_auth_off(error: &Error) -> bool {
-    cause(error).is_some_and(|cause| cause.text.contains(AUTH_IS_OFF))
+    cause_contains(error, AUTH_IS_OFF)
 }
 
 /// etcd's response to a read at a revision that it no longer has.
 const COMPACTED: &str = "required revision has been compacted";
 
 pub(crate) fn is_compacted(error: &Error) -> bool {
-    cause(error).is_some_and(|cause| cause.text.contains(COMPACTED))
+    cause_contains(error, COMPACTED)
 }
 
 /// Returns whether the response exceeded our message size limit.

@@ -6,8 +6,7 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::ErrorExt;
-use election_core::backend::align_down;
+use election_core::backend::{ErrorExt, align_down};
 use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use etcd_client::{
     Error as EtcdError, EventType, KeyValue, WatchFilterType, WatchOptions, WatchRequestSender,
