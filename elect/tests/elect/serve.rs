@@ -9,7 +9,7 @@ use rustix::process::Signal;
 use serde_json::{Value, json};
 use testkit::{need::Tool, postgres::Postgres, until};
 use tokio::time::{Instant, sleep, timeout};
-use zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
+use zookeeper_client::Permission;
 
 use crate::{
     cron::once,
@@ -267,10 +267,7 @@ on_backends!(an_election_that_fails_is_reported_and_stops_no_other: zk = Zk);
 async fn an_election_that_fails_is_reported_and_stops_no_other(site: Site) -> Result<()> {
     let (ours, private) = (site.election("ours"), site.election("private"));
     // The sidecar must be refused before it joins, because the coordinator retries any later refusal.
-    let admin = zookeeper_client::Client::connect(&site.service.endpoints()[0]).await?;
-    let znode = format!("/{}/{private}", site.root);
-    admin.mkdir(&znode, &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
-    admin.set_acl(&znode, &[Acl::new(Permission::ADMIN, AuthId::anyone())], None).await?;
+    site.set_zk_permissions(&private, Permission::ADMIN).await?;
 
     let server = Server::start(&site, &["--campaign", &ours, &private]).await?;
     let token = server.leader(200, "").await?["leader"]["token"].clone();
@@ -281,7 +278,7 @@ async fn an_election_that_fails_is_reported_and_stops_no_other(site: Site) -> Re
     let report = Events::of(&server).await?.next(|report| report["failed"] == true).await?;
     assert_eq!(report["election"], private);
 
-    admin.set_acl(&znode, &Acls::anyone_all(), None).await?;
+    site.set_zk_permissions(&private, Permission::ALL).await?;
     server.answers(&format!("/leader/{private}"), 200, "").await?;
     server.answers("/metrics", 200, &format!("elect_ready{{election=\"{private}\"}} 1\n")).await?;
     assert_eq!(server.leader(200, "").await?["leader"]["token"], token);

@@ -33,6 +33,7 @@ use testkit::{
     zk::{Zk, ZkOptions},
 };
 use tokio::sync::Mutex;
+use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
 
 pub(crate) const ELECT: &str = env!("CARGO_BIN_EXE_elect");
 
@@ -188,6 +189,15 @@ impl Site {
     /// The number of candidates in the election `e` at this moment.
     pub(crate) async fn queue_length(&self) -> Result<usize> {
         Ok(self.records(&self.election("e")).await?.len())
+    }
+
+    /// Gives all clients exactly these permissions on the znode of `election`, which is created if necessary.
+    pub(crate) async fn set_zk_permissions(&self, election: &str, permissions: Permission) -> Result<()> {
+        let admin = Client::connect(&self.service.endpoints()[0]).await?;
+        let znode = format!("/{}/{election}", self.root);
+        admin.mkdir(&znode, &CreateMode::Persistent.with_acls(Acls::anyone_all())).await?;
+        admin.set_acl(&znode, &[Acl::new(permissions, AuthId::anyone())], None).await?;
+        Ok(())
     }
 }
 

@@ -5,7 +5,7 @@ use std::fs;
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 use serde_json::{Value, json};
-use zookeeper_client::{Acl, Acls, AuthId, Client, Permission};
+use zookeeper_client::Permission;
 
 use crate::{
     run::{UNTIL_GO, shell, wrapped},
@@ -57,13 +57,11 @@ async fn after_a_step_down_a_refused_campaign_is_retried(site: Site) -> Result<(
     let first = worker(&site, &["--id", "a"], 1).await?;
     led(&site, 1).await?;
     let _second = worker(&site, &["--id", "b"], 2).await?;
-    let admin = Client::connect(&site.service.endpoints()[0]).await?;
-    let znode = format!("/{}/{election}", site.root);
     let all_but_create = Permission::READ | Permission::WRITE | Permission::DELETE | Permission::ADMIN;
-    admin.set_acl(&znode, &[Acl::new(all_but_create, AuthId::anyone())], None).await?;
+    site.set_zk_permissions(&election, all_but_create).await?;
     finish(&site.elect(&["transfer", &election])).await?.assert_code(0);
     first.logs("refuses it now").await?;
-    admin.set_acl(&znode, &Acls::anyone_all(), None).await?;
+    site.set_zk_permissions(&election, Permission::ALL).await?;
     site.candidates(&election, 2).await.map(drop)
 }
 
