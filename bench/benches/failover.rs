@@ -1,35 +1,51 @@
-//! Failover latency: the time from killing the leader's process (SIGKILL) until another process leads.
+//! Failover latency: the time from a fault in the leader's process until another process leads.
 //!
-//! Each candidate is a separate process. One iteration kills the leader, waits until a successor's
-//! `campaign` returns, and starts a replacement. Only the wait is timed. Nothing reports the crash, so the
-//! successor has to wait until the leader's session expires. The kills are spread evenly over the leader's
-//! renewal interval and the servers' expiry scan.
+//! One iteration injects the fault, waits until a successor's `campaign` returns, and starts a replacement.
+//! Only the wait is timed. Unless a restart or `elect` reports the crash, the successor has to wait until the
+//! leader's session expires. The faults are spread evenly over the leader's renewal interval and the servers'
+//! expiry scan.
 
 use std::time::Duration;
 
-use bench::comparison::{Scenario, block_on};
-use bench::failover::{Candidates, Fault};
+use bench::comparison::{self, Kind, Scenario, block_on};
+use bench::failover::{Failovers, Fault, Supervisor};
+use bench::library::Library;
 use criterion::{Criterion, SamplingMode, criterion_group, criterion_main};
 
+const GROUPS: [(&str, Scenario, Fault); 9] = [
+    ("failover", Scenario::Standard, Fault::Crash),
+    ("failover-1000", Scenario::Cost, Fault::CrashOfMany),
+    ("failover-default-ttl", Scenario::DefaultTtl, Fault::Crash),
+    ("failover-dead-machine", Scenario::DeadMachine, Fault::Pause),
+    ("failover-server-crash", Scenario::ServerCrash, Fault::CrashWithConsensusLeader),
+    ("failover-restart", Scenario::Restart, Fault::Restart),
+    ("failover-elect-run", Scenario::Elect, Fault::CrashUnder(Supervisor::Run)),
+    ("failover-elect-revoke", Scenario::Elect, Fault::CrashUnder(Supervisor::Revoke)),
+    ("failover-10ms", Scenario::Latency, Fault::Crash),
+];
+
 fn failover(criterion: &mut Criterion) {
-    for (name, scenario, fault) in [
-        ("failover", Scenario::Standard, Fault::Crash),
-        ("failover-default-ttl", Scenario::DefaultTtl, Fault::Crash),
-        ("failover-server-crash", Scenario::ServerCrash, Fault::CrashWithConsensusLeader),
-        ("failover-10ms", Scenario::Latency, Fault::Crash),
-    ] {
+    for (name, scenario, fault) in GROUPS {
         let mut group = criterion.benchmark_group(name);
         group.sampling_mode(SamplingMode::Flat);
-        for backend in scenario.backends(env!("CARGO_BIN_EXE_driver")) {
-            let mut candidates = None;
-            group.bench_function(backend.name(), |bencher| {
-                let servers = backend.servers();
-                let candidates =
-                    candidates.get_or_insert_with(|| block_on(Candidates::start(servers, fault)));
-                bencher.iter_custom(|iters| (0..iters).map(|_| block_on(candidates.failover(servers))).sum());
+        for subject in scenario.subjects(env!("CARGO_BIN_EXE_driver")) {
+            match subject.kind() {
+                Kind::Baseline => continue,
+                // Unlike a dead machine, a paused process keeps its lock: its kernel answers the keepalives.
+                Kind::Library(Library::ADVISORY_LOCK) if fault == Fault::Pause => continue,
+                // hashicorp/raft has no TTL that could be set to 4 s, so it is compared only with the defaults.
+                Kind::Library(Library::HashicorpRaft) if scenario == Scenario::Standard => continue,
+                _ => {}
+            }
+            let mut failovers = None;
+            group.bench_function(subject.name(), |bencher| {
+                let servers = subject.servers();
+                let failovers = failovers
+                    .get_or_insert_with(|| block_on(Failovers::start(servers, subject.kind(), fault)));
+                bencher.iter_custom(|iters| (0..iters).map(|_| block_on(failovers.next(servers))).sum());
             });
-            if let Some(candidates) = candidates {
-                block_on(candidates.stop());
+            if let Some(failovers) = failovers {
+                block_on(failovers.stop());
             }
         }
     }
@@ -41,7 +57,7 @@ const ONCE: Duration = Duration::from_millis(1);
 
 criterion_group! {
     name = benches;
-    config = Criterion::default().sample_size(10).warm_up_time(ONCE).measurement_time(ONCE);
+    config = comparison::criterion(10, ONCE, ONCE);
     targets = failover
 }
 criterion_main!(benches);

@@ -5,25 +5,29 @@
 
 use std::time::Duration;
 
-use bench::comparison::{Scenario, block_on};
-use bench::handover::Pair;
+use bench::comparison::{self, Kind, Scenario, block_on};
+use bench::handover::Handovers;
+use bench::library::Library;
 use criterion::{Criterion, SamplingMode, criterion_group, criterion_main};
 
 fn handover(criterion: &mut Criterion) {
     for (name, scenario) in [("handover", Scenario::Standard), ("handover-10ms", Scenario::Latency)] {
         let mut group = criterion.benchmark_group(name);
         group.sampling_mode(SamplingMode::Flat);
-        for backend in scenario.backends(env!("CARGO_BIN_EXE_driver")) {
-            let mut state = None;
-            group.bench_function(backend.name(), |bencher| {
-                let servers = backend.warm_servers();
-                let (pair, _) = state.get_or_insert_with(|| block_on(Pair::connect(servers)));
-                bencher.iter_custom(|iters| {
-                    (0..iters).map(|_| block_on(pair.settle_and_hand_over(servers))).sum()
-                });
+        for subject in scenario.subjects(env!("CARGO_BIN_EXE_driver")) {
+            // hashicorp/raft has no queue of candidates.
+            if subject.kind() == Kind::Library(Library::HashicorpRaft) {
+                continue;
+            }
+            let mut handovers = None;
+            group.bench_function(subject.name(), |bencher| {
+                let servers = subject.warm_servers();
+                let handovers =
+                    handovers.get_or_insert_with(|| block_on(Handovers::start(servers, subject.kind())));
+                bencher.iter_custom(|iters| block_on(handovers.run(servers, iters)));
             });
-            if let Some((_pair, second_session)) = state {
-                block_on(async { Ok(second_session.close().await?) });
+            if let Some(handovers) = handovers {
+                block_on(handovers.stop());
             }
         }
     }
@@ -31,7 +35,7 @@ fn handover(criterion: &mut Criterion) {
 
 criterion_group! {
     name = benches;
-    config = Criterion::default().sample_size(20).warm_up_time(Duration::from_secs(1));
+    config = comparison::criterion(20, Duration::from_secs(1), Duration::from_secs(4));
     targets = handover
 }
 criterion_main!(benches);

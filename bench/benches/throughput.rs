@@ -5,21 +5,29 @@
 
 use std::time::Duration;
 
-use bench::comparison::{Scenario, block_on};
-use bench::throughput::campaign_and_resign;
+use bench::comparison::{self, Kind, Scenario, block_on};
+use bench::throughput::Rounds;
 use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput, criterion_group, criterion_main};
 
 fn throughput(criterion: &mut Criterion) {
     for (name, scenario) in [("throughput", Scenario::Standard), ("throughput-10ms", Scenario::Latency)] {
         let mut group = criterion.benchmark_group(name);
         group.sampling_mode(SamplingMode::Flat);
-        for backend in scenario.backends(env!("CARGO_BIN_EXE_driver")) {
-            for candidates in [1, 64] {
+        for subject in scenario.subjects(env!("CARGO_BIN_EXE_driver")) {
+            let cases: &[usize] = match subject.kind() {
+                Kind::Library(library) if !library.has_workload() => &[],
+                // Concurrent candidates share Raft's commits, so the bare disk is a limit only for one candidate.
+                Kind::Baseline if subject.name() == "raft-baseline" => &[1],
+                _ => &[1, 64],
+            };
+            let mut rounds = None;
+            for &candidates in cases {
                 group.throughput(Throughput::Elements(candidates as u64));
-                group.bench_function(BenchmarkId::new(backend.name(), candidates), |bencher| {
-                    let coordinator = block_on(backend.warm_servers().local());
-                    bencher
-                        .iter_custom(|iters| block_on(campaign_and_resign(&coordinator, candidates, iters)));
+                group.bench_function(BenchmarkId::new(subject.name(), candidates), |bencher| {
+                    let servers = subject.warm_servers();
+                    let rounds =
+                        rounds.get_or_insert_with(|| block_on(Rounds::start(servers, subject.kind())));
+                    bencher.iter_custom(|iters| block_on(rounds.run(candidates, iters)));
                 });
             }
         }
@@ -28,7 +36,7 @@ fn throughput(criterion: &mut Criterion) {
 
 criterion_group! {
     name = benches;
-    config = Criterion::default().sample_size(10).warm_up_time(Duration::from_secs(1));
+    config = comparison::criterion(10, Duration::from_secs(1), Duration::from_secs(4));
     targets = throughput
 }
 criterion_main!(benches);

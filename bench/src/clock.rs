@@ -17,9 +17,3 @@ pub fn now_ns() -> u64 {
 pub fn since(start: u64) -> Duration {
     Duration::from_nanos(now_ns().saturating_sub(start))
 }
-
-/// Returns the wall-clock time in seconds since 1970. It is only used to date results.
-pub fn unix_seconds() -> u64 {
-    let now = rustix::time::clock_gettime(rustix::time::ClockId::Realtime);
-    u64::try_from(now.tv_sec).unwrap_or_default()
-}

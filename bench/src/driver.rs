@@ -20,6 +20,7 @@ mod candidate;
 mod connect;
 mod cycle;
 mod event;
+mod fsync_counter;
 mod herd;
 mod idle;
 mod input;

@@ -1,5 +1,5 @@
-//! [`Driver`]: a child process that speaks the `driver` line protocol, such as a candidate, a Raft member or a
-//! competitor.
+//! [`Driver`]: a child process that speaks the `driver` line protocol, such as a candidate, a Raft member or
+//! another library's program.
 
 use std::{env, path::Path, process::Command, time::Duration};
 
@@ -38,13 +38,18 @@ impl Driver {
         Self::run(command)
     }
 
-    /// Starts a command that executes a driver, e.g. in a network namespace.
+    /// Starts a command that executes the `driver` binary.
     ///
     /// # Errors
     /// The same as for [`start`](Self::start).
     pub fn run(mut command: Command) -> Result<Self> {
         command.env(BOUND, "1");
         LineProcess::start_directly(command).map(Self)
+    }
+
+    /// Starts another program that speaks the protocol. It is also killed if this process exits.
+    pub(crate) fn run_other(command: &Command) -> Result<Self> {
+        LineProcess::start(command).map(Self)
     }
 
     /// Sends one command line to the driver.

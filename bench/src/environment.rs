@@ -1,9 +1,7 @@
-//! [`Environment`]: the running servers of a benchmark, and access to their coordinators, counters and
-//! baseline.
+//! [`Environment`]: the running servers of a benchmark, and access to their coordinators and baseline.
 
 #[cfg(feature = "kubernetes")]
 mod api_servers;
-mod counters;
 mod external;
 mod latency;
 mod raft_group;
@@ -18,36 +16,32 @@ use std::{
 
 use anyhow::{Context, Result, bail};
 use election::{Coordinator, memory};
-use serde::Serialize;
 #[cfg(feature = "redis")]
 use testkit::redis::{Redis, RedisOptions};
 use testkit::{
     Backend, READY_WITHIN,
     etcd::Etcd,
     need,
-    net::NetworkFault,
     postgres::{Postgres, PostgresOptions},
-    process::children,
     until,
     zk::Zk,
 };
 #[cfg(feature = "s3")]
 use testkit::{minio::Minio, store::Cells};
-use tokio::sync::{Mutex, OnceCell};
+use tokio::sync::OnceCell;
 
-use crate::{
-    baseline::{Create, Raw},
-    driver_process::Driver,
-};
-pub use counters::Counters;
+use crate::{baseline::Raw, driver_process::Driver, throughput::campaign_and_resign};
 use external::External;
+pub(crate) use external::backend_of;
 use latency::Latency;
 use raft_group::Group;
 pub use setting::{Setting, is_available, settings};
 
-/// The fractional part of the golden ratio. Its multiples modulo 1 are spread evenly over 0..1, even if only
-/// a few are used, so they serve to spread faults over a timer's period.
-pub const GOLDEN: f64 = 0.618_033_988_75;
+/// Returns the `n`-th of a sequence of fractions that are spread evenly over 0..1, even if only a few are
+/// used: the multiples of the golden ratio, modulo 1. They serve to spread faults over a timer's period.
+pub(crate) fn phase(n: u32) -> f64 {
+    (f64::from(n) * 0.618_033_988_75).fract()
+}
 
 /// The number of concurrent campaigns: enough to share commits, not enough to overload a server.
 pub const CONCURRENCY: usize = 256;
@@ -61,8 +55,6 @@ pub struct Environment {
     leader: String,
     endpoints: Vec<String>,
     warmed_up: OnceCell<()>,
-    /// The requests and CPU time that reading the counters has itself caused so far.
-    readings: Mutex<Counters>,
     /// The number of delays that [`shift_poll_phase`](Self::shift_poll_phase) has inserted so far.
     shifts: AtomicU32,
     // Fields drop in order: the coordinator before the servers.
@@ -123,7 +115,7 @@ impl Environment {
             Backend::Postgres => {
                 let options = PostgresOptions::default().nodes(setting.servers);
                 let options = options.setting("fsync = on").setting("max_connections = 500");
-                let postgres = counters::start_postgres(options).await?;
+                let postgres = Postgres::start_with(options).await?;
                 (postgres.primary(), postgres.endpoints(), Running::Postgres(postgres))
             }
             #[cfg(feature = "kubernetes")]
@@ -165,7 +157,6 @@ impl Environment {
             leader: String::new(),
             endpoints: Vec::new(),
             warmed_up: OnceCell::new(),
-            readings: Mutex::new(Counters::default().or_zero()),
             shifts: AtomicU32::new(0),
             local: OnceCell::new(),
             servers,
@@ -189,8 +180,8 @@ impl Environment {
     pub async fn prepare_sample(&self) -> Result<()> {
         let warm_up = || async {
             let mut raw = self.raw().await?;
-            raw.rounds(Create::Plain, 64, 100).await?;
-            raw.rounds(Create::Asking, 64, 100).await?;
+            raw.rounds(64, 100).await?;
+            campaign_and_resign(&self.local().await?, 64, 100).await?;
             raw.pushes(if self.setting.delayed { 100 } else { 1500 }, Duration::ZERO).await.map(drop)
         };
         match &self.servers {
@@ -221,7 +212,7 @@ impl Environment {
     /// [polls](Setting::polls). Otherwise every sample would start at the same phase of that interval.
     pub async fn shift_poll_phase(&self) {
         if self.setting.polls() {
-            let phase = (f64::from(self.shifts.fetch_add(1, Ordering::Relaxed)) * GOLDEN).fract();
+            let phase = phase(self.shifts.fetch_add(1, Ordering::Relaxed));
             tokio::time::sleep((self.ttl() / 10).mul_f64(phase)).await;
         }
     }
@@ -251,7 +242,7 @@ impl Environment {
             Running::Etcd(etcd) => etcd.leader().await,
             Running::Zk(zk) => zk.leader().await,
             Running::Raft(group) => group.leader().await,
-            _ => bail!("cannot look up the consensus leader of {}", self.setting),
+            _ => bail!("cannot look up the consensus leader of {}", self.setting.backend),
         }
     }
 
@@ -269,7 +260,7 @@ impl Environment {
                 let output = outage.await;
                 return group.start_member(&self.driver, i).await.and(output);
             }
-            _ => bail!("the benchmark does not support killing a server of {}", self.setting),
+            _ => bail!("the benchmark does not support killing a server of {}", self.setting.backend),
         };
         servers.kill(i)?;
         let output = outage.await;
@@ -319,118 +310,69 @@ impl Environment {
         }
     }
 
-    /// Returns the credentials and the Kubernetes namespace that a competitor should use.
-    #[cfg(all(feature = "kubernetes", feature = "matrix"))]
+    /// Returns the credentials and the Kubernetes namespace that another library should use.
+    #[cfg(feature = "kubernetes")]
     pub(crate) fn kubernetes(&self) -> Result<&testkit::kubernetes::Access> {
         match &self.servers {
             Running::Kubernetes(kubernetes) => Ok(&kubernetes.access),
-            _ => bail!("{} is not on Kubernetes", self.setting),
+            _ => bail!("{} is not on Kubernetes", self.setting.backend),
         }
     }
 
-    /// Returns the address that a [`RustPeer`](testkit::peers::RustPeer) connects to: a URL or a kubeconfig's
-    /// path.
-    #[cfg(feature = "matrix")]
-    pub(crate) fn peer_address(&self) -> Result<String> {
+    /// Returns what another library connects to: a URL, a kubeconfig's path, or the servers' addresses.
+    pub(crate) fn library_address(&self) -> String {
         match &self.servers {
-            Running::Postgres(postgres) => Ok(postgres.url()),
+            Running::Postgres(postgres) => postgres.url(),
             #[cfg(feature = "kubernetes")]
-            Running::Kubernetes(kubernetes) => Ok(kubernetes.kubeconfig().display().to_string()),
+            Running::Kubernetes(kubernetes) => kubernetes.kubeconfig().display().to_string(),
             #[cfg(feature = "redis")]
-            Running::Redis(_) => Ok(format!("redis://{}", self.leader)),
-            _ => bail!("no other Rust library is measured on {}", self.setting),
+            Running::Redis(_) => format!("redis://{}", self.leader),
+            _ => self.endpoints.join(","),
         }
+    }
+
+    /// Returns the address of the consensus leader or primary, as of the servers' start.
+    pub(crate) fn leader_address(&self) -> &str {
+        &self.leader
     }
 
     /// Connects the baseline to the same servers.
     ///
     /// # Errors
-    /// If connecting fails, or the backend has no baseline (memory and S3).
+    /// If connecting fails, or the backend is not a local etcd, ZooKeeper or Raft.
     pub async fn raw(&self) -> Result<Box<dyn Raw>> {
         match &self.servers {
-            #[cfg(all(feature = "etcd", feature = "matrix"))]
+            #[cfg(feature = "etcd")]
             Running::Etcd(_) => Ok(Box::new(crate::baseline::etcd::RawEtcd::connect(&self.leader).await?)),
             #[cfg(feature = "zk")]
             Running::Zk(_) => Ok(Box::new(crate::baseline::zk::RawZk::connect(&self.leader).await?)),
-            #[cfg(feature = "postgres")]
-            Running::Postgres(postgres) => {
-                Ok(Box::new(crate::baseline::postgres::RawPostgres::connect(&postgres.url()).await?))
-            }
-            #[cfg(feature = "kubernetes")]
-            Running::Kubernetes(kubernetes) => {
-                Ok(Box::new(crate::baseline::kubernetes::RawKubernetes::new(kubernetes.access.client()?)))
-            }
-            #[cfg(feature = "redis")]
-            Running::Redis(_) => Ok(Box::new(crate::baseline::redis::RawRedis::connect(&self.leader).await?)),
             Running::Raft(group) => Ok(Box::new(group.raw()?)),
-            _ => bail!("no baseline (raw client) measurement exists for {}", self.setting),
+            _ => bail!("{} has no baseline", self.setting.backend),
         }
     }
 
-    /// Returns the servers' current counters, minus the cost of all earlier calls to this method.
-    ///
-    /// # Errors
-    /// If a server does not respond.
-    pub async fn counters(&self) -> Result<Counters> {
-        let pids: Vec<u32> = match &self.servers {
-            Running::Memory(_) | Running::External(_) => Vec::new(),
+    /// Returns the servers' process ids. Fails unless the backend is a local etcd, ZooKeeper, Raft or Paxos.
+    pub(crate) async fn server_pids(&self) -> Result<Vec<u32>> {
+        Ok(match &self.servers {
             Running::Etcd(etcd) => (0..etcd.nodes()).filter_map(|i| etcd.node(i).id()).collect(),
             Running::Zk(zk) => (0..zk.nodes()).filter_map(|i| zk.node(i).id()).collect(),
-            Running::Postgres(postgres) => {
-                let servers = (0..postgres.nodes()).filter_map(|i| postgres.node(i).id());
-                servers.flat_map(|server| children(server).into_iter().chain([server])).collect()
-            }
-            #[cfg(feature = "kubernetes")]
-            Running::Kubernetes(kubernetes) => kubernetes.pids(),
-            #[cfg(feature = "redis")]
-            Running::Redis(redis) => Vec::from_iter(redis.node(0).id()),
-            #[cfg(feature = "s3")]
-            Running::S3(minio) => Vec::from_iter(minio.node(0).id()),
             Running::Raft(group) => group.pids().await,
-        };
-        let mut readings = self.readings.lock().await;
-        let (begun, mut packets) = (Counters::of_processes(&pids), 0.0);
-        let counted = match &self.servers {
-            Running::Etcd(etcd) => counters::of_etcd(etcd).await?,
-            Running::Zk(zk) => {
-                // Each server counts the `mntr` request as one packet.
-                packets = zk.nodes() as f64;
-                counters::of_zk(zk).await?
-            }
-            #[cfg(feature = "kubernetes")]
-            Running::Kubernetes(kubernetes) => kubernetes.counters().await?,
-            #[cfg(feature = "redis")]
-            Running::Redis(redis) => (Some(counters::requests_of_redis(redis).await?), None),
-            Running::Postgres(postgres) => (Some(counters::requests_of_postgres(postgres).await?), None),
-            Running::Raft(group) if self.local.initialized() => {
-                (Some(group.progress().await?.1 as f64), Some(group.flushes().await? as f64))
-            }
-            _ => (None, None),
-        };
-        let now = Counters { requests: counted.0, fsyncs: counted.1, ..begun } - *readings;
-        let spent = Counters::of_processes(&pids) - begun;
-        *readings = *readings + Counters { requests: Some(packets), ..spent.or_zero() };
-        Ok(now)
+            _ => bail!("cannot look up the server processes of {}", self.setting.backend),
+        })
     }
 
-    /// Returns the servers' version and settings.
+    /// Returns the name and version of the servers' software, as in `etcd 3.4.23`.
     ///
     /// # Errors
     /// If a server does not report its version.
-    pub async fn describe(&self) -> Result<Servers> {
-        let tuning = self.setting.server_tuning();
-        let (software, flags) = match &self.servers {
-            Running::Memory(_) => ("memory of the process".to_owned(), String::new()),
-            Running::External(cluster) => {
-                (format!("{} with a TTL of {:?}", cluster.backend, self.ttl()), String::new())
-            }
+    pub async fn software(&self) -> Result<String> {
+        Ok(match &self.servers {
+            Running::Memory(_) => "memory of the process".to_owned(),
+            Running::External(_) => format!("your cluster with a TTL of {:?}", self.ttl()),
             Running::Etcd(etcd) => {
                 let metrics = etcd.metrics(0).await?;
                 let version = version(&metrics, "server_version=\"", '"');
-                (
-                    format!("etcd {}", version.context("etcd's metrics have no version")?),
-                    tuning.etcd().describe(),
-                )
+                format!("etcd {}", version.context("etcd's metrics have no version")?)
             }
             Running::Zk(zk) => {
                 // A server reports no version until it has joined its ensemble.
@@ -438,101 +380,55 @@ impl Environment {
                     let answer = zk.four_letter_word(0, "srvr").await?;
                     Ok(version(&answer, "version: ", '-').map(str::to_owned))
                 };
-                (
-                    format!("ZooKeeper {}", until("ZooKeeper's version", READY_WITHIN, told).await?),
-                    tuning.zk().describe(),
-                )
+                format!("ZooKeeper {}", until("ZooKeeper's version", READY_WITHIN, told).await?)
             }
             Running::Postgres(postgres) => {
-                let version = postgres.sql(0, "SELECT split_part(version(), ' ', 2)").await?;
-                let flags = "SELECT string_agg(name || '=' || current_setting(name), ' ' ORDER BY name) \
-                    FROM pg_settings \
-                    WHERE name IN ('fsync', 'max_connections', 'shared_buffers', 'synchronous_standby_names')";
-                (format!("PostgreSQL {version}"), postgres.sql(postgres.primary(), flags).await?)
+                format!("PostgreSQL {}", postgres.sql(0, "SELECT split_part(version(), ' ', 2)").await?)
             }
             #[cfg(feature = "kubernetes")]
-            Running::Kubernetes(api) => {
-                (format!("Kubernetes {}", api.servers.version(0).await?), api.flags.clone())
-            }
+            Running::Kubernetes(api) => format!("Kubernetes {}", api.servers.version(0).await?),
             #[cfg(feature = "redis")]
-            Running::Redis(redis) => {
-                (format!("Redis {}", redis.info("redis_version").await?), "no persistence".into())
-            }
+            Running::Redis(redis) => format!("Redis {}", redis.info("redis_version").await?),
             #[cfg(feature = "s3")]
             Running::S3(minio) => {
                 // MinIO logs its version in the startup banner.
                 let log = std::fs::read_to_string(minio.folder().join("log"))?;
-                let version = version(&log, "Version: ", ' ').unwrap_or("of an unknown version");
-                (format!("MinIO {version}"), "one drive, no TLS".into())
+                format!("MinIO {}", version(&log, "Version: ", ' ').unwrap_or("of an unknown version"))
             }
-            Running::Raft(group) => {
+            Running::Raft(_) => {
                 let engine = if self.setting.backend == Backend::Paxos { "Paxos" } else { "Raft" };
-                (
-                    format!("embedded {engine} {}", env!("CARGO_PKG_VERSION")),
-                    group.describe()? + ", mutual TLS",
-                )
+                format!("embedded {engine} {}", env!("CARGO_PKG_VERSION"))
             }
-        };
-        Ok(Servers {
-            software,
-            count: self.setting.servers,
-            flags,
-            ttl_ms: self.ttl().as_millis().try_into()?,
         })
     }
 
-    /// Returns the servers' client addresses, or the addresses of an embedded group's members.
-    pub fn endpoints(&self) -> Vec<String> {
-        self.endpoints.clone()
-    }
-
-    /// Starts a `driver` as the `i`-th candidate of `election`. A client of local servers connects to
-    /// `endpoints`. In an embedded setting, the candidate is member `i`.
-    pub(crate) fn start_candidate(
-        &self,
-        i: usize,
-        election: &str,
-        endpoints: &[String],
-        lock_dir: &str,
-    ) -> Result<Driver> {
-        let args = self.driver_args("candidate", i, election, endpoints);
-        let mut command = Command::new(&self.driver);
-        command.env(testkit::process::LOCK_DIR, lock_dir);
-        match &self.servers {
-            Running::Raft(group) if self.setting.is_embedded() => {
-                command.args(args);
-                return group.start(i, command);
-            }
-            Running::Raft(_) | Running::External(_) => {
-                command.args([self.setting.backend.name(), "candidate", "--election", election]);
-                // The URL may contain a password, and other users can read a process's arguments.
-                command.env("DRIVER_URL", self.url()?)
-            }
-            _ => command.args(args),
+    /// Starts a `driver` as the `i`-th candidate of `election`. In an embedded setting, the candidate is
+    /// member `i`.
+    pub(crate) fn start_candidate(&self, i: usize, election: &str, lock_dir: &str) -> Result<Driver> {
+        let is_client =
+            matches!(self.servers, Running::Raft(_) | Running::External(_)) && !self.setting.is_embedded();
+        let mut command = if is_client {
+            self.client("candidate", election)?
+        } else {
+            let mut command = Command::new(&self.driver);
+            command.args(self.driver_args("candidate", i, election));
+            command
         };
+        command.env(testkit::process::LOCK_DIR, lock_dir);
         Driver::run(command)
     }
 
-    /// Partitions member `i` of an embedded group from the others, until the returned fault is ended.
-    ///
-    /// # Errors
-    /// If there is no embedded group, or its members are not [in separate network
-    /// namespaces](Setting::in_namespaces).
-    pub fn isolate(&self, i: usize) -> Result<NetworkFault> {
-        match &self.servers {
-            Running::Raft(group) => group.isolate(i),
-            _ => bail!("cannot partition a member: {} is not an embedded group", self.setting),
-        }
+    /// Returns the command of a `driver` that connects to [the URL](Self::url).
+    pub(crate) fn client(&self, verb: &str, election: &str) -> Result<Command> {
+        let mut command = Command::new(&self.driver);
+        command.args([self.setting.backend.name(), verb, "--election", election]);
+        // The URL may contain a password, and other users can read a process's arguments.
+        command.env("DRIVER_URL", self.url()?);
+        Ok(command)
     }
 
-    /// Returns the arguments that make a `driver` the `i`-th candidate of `election` on these servers.
-    pub fn candidate(&self, i: usize, election: &str) -> Vec<String> {
-        self.driver_args("candidate", i, election, &self.endpoints())
-    }
-
-    /// Returns the arguments for a `driver` that reaches the servers at `endpoints`, which may be proxies. A
-    /// member of an embedded group ignores `endpoints`.
-    pub fn driver_args(&self, verb: &str, i: usize, election: &str, endpoints: &[String]) -> Vec<String> {
+    /// Returns the arguments for the `i`-th `driver` on these servers. On Raft and Paxos, it is member `i`.
+    pub fn driver_args(&self, verb: &str, i: usize, election: &str) -> Vec<String> {
         let (ttl, id) = (self.ttl().as_millis().to_string(), i.to_string());
         let args = [self.setting.backend.name(), verb, "--election", election, "--id", &id];
         let mut args: Vec<String> = args.map(str::to_owned).into();
@@ -549,26 +445,18 @@ impl Environment {
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => {
                 let kubeconfig = kubernetes.kubeconfig().display().to_string();
-                args.extend(["--endpoints".into(), endpoints.join(","), "--kubeconfig".into(), kubeconfig]);
+                args.extend([
+                    "--endpoints".into(),
+                    self.endpoints.join(","),
+                    "--kubeconfig".into(),
+                    kubeconfig,
+                ]);
             }
             Running::Raft(group) => args.extend(group.member_args(i)),
-            _ => args.extend(["--endpoints".into(), endpoints.join(",")]),
+            _ => args.extend(["--endpoints".into(), self.endpoints.join(",")]),
         }
         args
     }
-}
-
-/// A description of the servers, stored with each result.
-#[derive(Clone, Debug, Serialize)]
-pub struct Servers {
-    /// Name and version, e.g. `etcd 3.4.23`.
-    pub software: String,
-    /// The number of servers.
-    pub count: usize,
-    /// The server settings that affect the results.
-    pub flags: String,
-    /// The sessions' TTL.
-    pub ttl_ms: u64,
 }
 
 /// Returns the part of `text` between `before` and `after`.

@@ -6,24 +6,17 @@
 pub mod baseline;
 pub mod clock;
 pub mod comparison;
-#[cfg(feature = "matrix")]
-pub mod competitor;
 pub mod driver;
 pub mod driver_process;
 pub mod environment;
 pub mod failover;
-#[cfg(feature = "matrix")]
+#[cfg(feature = "footprint")]
 pub mod footprint;
-pub mod fsync_counter;
 pub mod handover;
-#[cfg(feature = "matrix")]
-pub mod peers;
-#[cfg(feature = "matrix")]
+pub mod idle;
+pub mod library;
+#[cfg(feature = "footprint")]
 pub mod soak;
-#[cfg(feature = "matrix")]
-pub mod suite;
-#[cfg(feature = "matrix")]
-pub mod supervised;
 pub mod throughput;
 
 /// The reserved prefix of everything that the benchmarks create in a user's cluster.

@@ -67,7 +67,7 @@ pub async fn run(args: &Args, driver: &Path) -> Result<()> {
     let Args { elections, waiters, observers, .. } = *args;
     let load = Load { elections, waiters, observers, concurrency: CONCURRENCY };
     let duration = Duration::from_secs_f64(args.minutes * 60.0);
-    println!("{}, {load}", environment.describe().await?.software);
+    println!("{}, {load}", environment.software().await?);
     let sessions = Sessions::new(&environment, load).await?;
     let mut rounds = Rounds::default();
     let (start, mut reported, mut lost) = (clock::now_ns(), 0, 0);

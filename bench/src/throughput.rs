@@ -1,4 +1,4 @@
-//! The workload of the throughput benchmarks.
+//! [`Rounds`]: the workload of the throughput benchmarks.
 
 use std::time::Duration;
 
@@ -6,14 +6,45 @@ use anyhow::Result;
 use election::{Candidate, Coordinator};
 use tokio::task::JoinSet;
 
-use crate::{PREFIX, clock};
+use crate::{PREFIX, baseline::Raw, clock, comparison::Kind, environment::Environment, library::Workload};
 
-/// Returns the time until each of `candidates` concurrent candidates has won and resigned its own election
-/// `iters` times.
-///
-/// # Errors
-/// If a campaign or a resignation fails.
-pub async fn campaign_and_resign(
+/// A client whose candidates repeatedly win and resign their elections.
+pub struct Rounds(Client);
+
+enum Client {
+    Ours(Coordinator),
+    Baseline(Box<dyn Raw>),
+    Library(Workload),
+}
+
+impl Rounds {
+    /// Connects the client.
+    ///
+    /// # Errors
+    /// If connecting fails.
+    pub async fn start(environment: &Environment, kind: Kind) -> Result<Self> {
+        Ok(Self(match kind {
+            Kind::Ours => Client::Ours(environment.local().await?),
+            Kind::Baseline => Client::Baseline(environment.raw().await?),
+            Kind::Library(library) => Client::Library(Workload::start(library, environment).await?),
+        }))
+    }
+
+    /// Returns the time until each of `candidates` concurrent candidates has won and resigned its own election
+    /// `iters` times.
+    ///
+    /// # Errors
+    /// If a campaign or a resignation fails.
+    pub async fn run(&mut self, candidates: usize, iters: u64) -> Result<Duration> {
+        match &mut self.0 {
+            Client::Ours(coordinator) => campaign_and_resign(coordinator, candidates, iters).await,
+            Client::Baseline(raw) => raw.rounds(candidates, iters).await,
+            Client::Library(workload) => workload.rounds(candidates, iters).await,
+        }
+    }
+}
+
+pub(crate) async fn campaign_and_resign(
     coordinator: &Coordinator,
     candidates: usize,
     iters: u64,

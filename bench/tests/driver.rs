@@ -26,7 +26,7 @@ fn start(environment: &Environment, verb: &str, i: usize, more: &[&str]) -> Resu
 }
 
 fn arguments(environment: &Environment, verb: &str, i: usize, more: &[&str]) -> Result<Vec<String>> {
-    let mut args = environment.driver_args(verb, i, "e", &environment.endpoints());
+    let mut args = environment.driver_args(verb, i, "e");
     // A longer TTL than the minimum, so that a busy machine does not lose a leadership.
     let ttl = args.iter().position(|arg| arg == "--ttl-ms").context("no TTL")?;
     args[ttl + 1] = TTL.as_millis().to_string();
@@ -210,6 +210,8 @@ async fn a_group_of_drivers() -> Result<()> {
     }
     members[1].send("cycle 4 3 0.5")?;
     check_cycles(&members[1].event("result").await?, 4);
+    members[1].send("flushes")?;
+    assert!(number(&members[1].event("flushes").await?, "count") > 0);
     members[1].send("campaign b")?;
     tokio::time::sleep(Duration::from_millis(200)).await;
     members[0].kill()?;

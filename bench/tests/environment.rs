@@ -1,9 +1,10 @@
-//! Tests of the bench environment: every fault leads to a failover, and an embedded group's work is counted.
+//! Tests that the benchmarks' workloads do what their rows claim.
 
-use bench::environment::{Counters, Environment, Setting, is_available};
-use bench::failover::{Candidates, Fault};
-use bench::throughput::campaign_and_resign;
-use election::Candidate;
+use bench::comparison::Kind;
+use bench::environment::{Environment, Setting, is_available};
+use bench::failover::{Failovers, Fault, Supervisor};
+use bench::idle::{Idle, MANY};
+use bench::throughput::Rounds;
 use testkit::Backend;
 
 async fn start(setting: Setting) -> Environment {
@@ -11,38 +12,33 @@ async fn start(setting: Setting) -> Environment {
 }
 
 /// Checks that `fault` causes a failover of the expected duration: more than half the TTL if a session has to
-/// expire, and less after a clean exit or a restart. A stall of the machine can distort the measurement, so
-/// there are three attempts.
+/// expire, and otherwise less. A stall of the machine can distort the measurement, so there are three attempts.
 async fn ends_in_a_failover(environment: &Environment, fault: Fault) {
-    let mut candidates = Candidates::start(environment, fault).await.unwrap();
+    let mut failovers = Failovers::start(environment, Kind::Ours, fault).await.unwrap();
     let mut times = Vec::new();
     while times.len() < 3 {
-        let time = candidates.failover(environment).await.unwrap();
-        if (time > environment.ttl() / 2) == !matches!(fault, Fault::Exit | Fault::Restart) {
-            return;
+        let time = failovers.next(environment).await.unwrap();
+        if (time > environment.ttl() / 2) == !matches!(fault, Fault::CrashUnder(_) | Fault::Restart) {
+            return failovers.stop().await.unwrap();
         }
         times.push(time);
     }
-    panic!("TIMING: {fault}: {times:?}");
+    panic!("TIMING: {fault:?}: {times:?}");
 }
 
-/// Runs on etcd, whose minimum TTL is the shortest that a busy machine can keep alive.
-#[tokio::test]
+#[tokio::test(flavor = "multi_thread")]
 async fn every_fault_ends_in_a_failover() {
     if !is_available(Backend::Etcd) {
         return;
     }
-    let environment = start(Setting::new(Backend::Etcd, 3)).await;
-    for fault in Fault::ALL {
-        ends_in_a_failover(&environment, fault).await;
+    let environment = start(Setting { tuning: None, ..Setting::new(Backend::Etcd, 3) }).await;
+    let mut faults = vec![Fault::Crash, Fault::Restart, Fault::Pause, Fault::CrashOfMany];
+    if cfg!(feature = "elect") {
+        faults.extend([Supervisor::Run, Supervisor::Revoke].map(Fault::CrashUnder));
     }
-}
-
-#[tokio::test]
-async fn a_member_that_is_cut_off_is_taken_over() {
-    let setting = Setting::new(Backend::Raft, 3);
-    if let Some(isolated) = setting.in_namespaces().filter(|_| is_available(Backend::Raft)) {
-        ends_in_a_failover(&start(isolated).await, Fault::Cut).await;
+    faults.push(Fault::CrashWithConsensusLeader);
+    for fault in faults {
+        ends_in_a_failover(&environment, fault).await;
     }
 }
 
@@ -53,57 +49,51 @@ async fn client_links_and_server_links_are_delayed() {
     for backend in [Backend::Etcd, Backend::Zk, Backend::Raft].into_iter().filter(|it| is_available(*it)) {
         let setting = Setting { dedicated: true, delayed: true, tuning: None, ..Setting::new(backend, 3) };
         let environment = start(setting).await;
+        let mut rounds = Rounds::start(&environment, Kind::Ours).await.unwrap();
         for _ in 0..30 {
-            let time = campaign_and_resign(&environment.local().await.unwrap(), 1, 1).await.unwrap();
+            let time = rounds.run(1, 1).await.unwrap();
             assert!(time.as_millis() >= 32, "{backend}: {time:?}");
         }
     }
 }
 
-/// Returns how much the servers' counters grow during ten campaigns and resignations.
-async fn cost_of_ten_cycles(setting: Setting) -> Counters {
-    let environment = start(setting.with_long_ttl()).await;
-    let coordinator = environment.local().await.unwrap();
-    let before = environment.counters().await.unwrap();
-    campaign_and_resign(&coordinator, 1, 10).await.unwrap();
-    environment.counters().await.unwrap() - before
-}
-
-/// A request consists of three SQL statements, but must be counted once. The upper bound allows for a few
-/// renewals and polls.
+/// Each held election takes several hundred bytes in the client and in every server.
+#[cfg(feature = "raft")]
 #[tokio::test]
-async fn requests_to_postgres_are_counted() {
-    if is_available(Backend::Postgres) {
-        let done = cost_of_ten_cycles(Setting::new(Backend::Postgres, 1)).await;
-        assert!(done.requests.unwrap() >= 20.0, "{done:?}");
-        assert!(done.requests.unwrap() < 40.0, "TIMING: {done:?}");
+async fn the_idle_cost_grows_with_the_elections_held() {
+    let mut costs = Vec::new();
+    for elections in [1, MANY] {
+        let environment =
+            start(Setting { dedicated: true, tuning: None, ..Setting::new(Backend::Raft, 3) }).await;
+        costs.push(Idle::start(&environment, elections).await.unwrap().measure().await.unwrap());
+    }
+    for (one, many) in [(costs[0].client, costs[1].client), (costs[0].servers, costs[1].servers)] {
+        assert!(!one.cpu.is_zero(), "{costs:?}");
+        assert!(many.memory > one.memory + 100 * MANY as u64, "{costs:?}");
     }
 }
 
 /// The upper bound allows for a few renewals and polls.
+#[cfg(feature = "redis")]
 #[tokio::test]
-async fn a_campaign_on_redis_takes_two_requests() {
+async fn a_campaign_on_redis_takes_two_requests() -> anyhow::Result<()> {
+    use testkit::redis::{Redis, RedisOptions};
     if !is_available(Backend::Redis) {
-        return;
+        return Ok(());
     }
-    let environment = start(Setting::new(Backend::Redis, 1).with_long_ttl()).await;
-    let coordinator = environment.local().await.unwrap();
-    let (before, mut held) = (environment.counters().await.unwrap(), Vec::new());
+    let redis = Redis::start(RedisOptions::new()).await?;
+    let config = election::redis::Config::default();
+    redis.open(&config.root, config.max_ttl).await?;
+    let coordinator = election::connect(&format!("redis://{}", redis.endpoints()[0])).await?;
+    redis.ask::<()>("CONFIG RESETSTAT").await?;
+    let mut held = Vec::new();
     for i in 0..100 {
-        let elector = coordinator.elector(&format!("counted-{i}")).unwrap();
-        held.push(elector.campaign(Candidate::new("one").unwrap()).await.unwrap());
+        let elector = coordinator.elector(&format!("counted-{i}"))?;
+        held.push(elector.campaign(election::Candidate::new("one")?).await?);
     }
-    let requests = (environment.counters().await.unwrap() - before).requests.unwrap();
-    assert!((100.0..230.0).contains(&requests), "{requests} requests for {} campaigns", held.len());
-}
-
-/// Two of three members must flush each entry before it commits; the third may lag or batch.
-#[tokio::test]
-async fn entries_and_flushes_of_an_embedded_group_are_counted() {
-    if !is_available(Backend::Raft) {
-        return;
-    }
-    let done = cost_of_ten_cycles(Setting::new(Backend::Raft, 3)).await;
-    assert!(done.requests.unwrap() >= 20.0, "{done:?}");
-    assert!(done.fsyncs.unwrap() >= 40.0, "{done:?}");
+    let statistics: String = redis.ask("INFO commandstats").await?;
+    let scripts = statistics.lines().filter(|line| line.starts_with("cmdstat_eval"));
+    let requests: u32 = scripts.filter_map(|line| line.split(['=', ',']).nth(1)?.parse::<u32>().ok()).sum();
+    assert!((100..230).contains(&requests), "{requests} requests for {} campaigns", held.len());
+    Ok(())
 }

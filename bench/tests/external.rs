@@ -1,9 +1,10 @@
 //! Runs the benchmarks against an external cluster, which is specified by URL and shared with an application.
 
 use anyhow::Result;
+use bench::comparison::Kind;
 use bench::environment::{Environment, Setting, settings};
-use bench::failover::{Candidates, Fault};
-use bench::{handover::Pair, throughput::campaign_and_resign};
+use bench::failover::{Failovers, Fault};
+use bench::{handover::Handovers, throughput::Rounds};
 use election::Candidate;
 use testkit::Backend;
 
@@ -11,7 +12,7 @@ const DRIVER: &str = env!("CARGO_BIN_EXE_driver");
 
 #[tokio::test]
 async fn a_run_leaves_no_candidate_and_no_setting_behind() -> Result<()> {
-    for setting in settings(&[1]).into_iter().filter(|setting| setting.backend != Backend::Memory) {
+    for setting in settings(1) {
         let servers = Environment::start(Setting { dedicated: true, ..setting }, DRIVER.as_ref()).await?;
         // If the benchmark stored this limit, the application's default TTL would be refused below.
         let has_limit = matches!(setting.backend, Backend::Postgres | Backend::Redis);
@@ -20,19 +21,19 @@ async fn a_run_leaves_no_candidate_and_no_setting_behind() -> Result<()> {
         let application = servers.local().await?;
         let billing = application.elector("billing")?.campaign(Candidate::new("application")?).await?;
 
-        let mut candidates = Candidates::start(&cluster, Fault::Crash).await?;
-        candidates.failover(&cluster).await?;
-        candidates.stop().await?;
-        let (mut pair, second_session) = Pair::connect(&cluster).await?;
-        pair.settle_and_hand_over(&cluster).await?;
-        second_session.close().await?;
-        campaign_and_resign(&cluster.local().await?, 2, 1).await?;
+        let mut failovers = Failovers::start(&cluster, Kind::Ours, Fault::Crash).await?;
+        failovers.next(&cluster).await?;
+        failovers.stop().await?;
+        let mut handovers = Handovers::start(&cluster, Kind::Ours).await?;
+        handovers.run(&cluster, 1).await?;
+        handovers.stop().await?;
+        Rounds::start(&cluster, Kind::Ours).await?.run(2, 1).await?;
         let inspector = cluster.remote().await?;
         cluster.close().await?;
 
         billing.check()?;
         let left = inspector.elections().await?;
-        assert!(left.iter().all(|name| name.as_str() == "billing"), "{setting}: {left:?}");
+        assert!(left.iter().all(|name| name.as_str() == "billing"), "{}: {left:?}", setting.backend);
     }
     Ok(())
 }

@@ -22,7 +22,7 @@ pub(crate) fn all(steps: &mut Steps, long: bool) {
     steps.run("lock file", lock_file);
     steps.run("sources", sources::check);
     steps.run("links", links::check);
-    steps.run("generated comparison", crate::report::check);
+    steps.run("markers of the generated comparison", crate::compare::check);
     steps.run("dependencies", dependencies::check);
     steps.run("minimum Rust version", rust_version::check_lock_file);
     steps.run("the mutants apply", mutants::update_copy);

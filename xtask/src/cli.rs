@@ -3,9 +3,8 @@
 use clap::{Parser, Subcommand};
 
 use crate::{
-    bench::BenchArguments, compare::CompareArguments, fuzz::FuzzArguments, mutants::MutantsArguments,
-    package::PackageArguments, platforms::PlatformsArguments, report::ReportArguments,
-    runner::RunnerArguments, test::TestArguments,
+    compare::CompareArguments, fuzz::FuzzArguments, mutants::MutantsArguments, package::PackageArguments,
+    platforms::PlatformsArguments, runner::RunnerArguments, test::TestArguments,
 };
 
 /// Development and CI tasks for this workspace.
@@ -70,21 +69,12 @@ pub(crate) enum Task {
     /// options.
     #[command(disable_help_flag = true)]
     Soak(RunnerArguments),
-    /// Compare the failover latency, handover latency and throughput of etcd, ZooKeeper and Raft
+    /// Compare the speed and cost of etcd, ZooKeeper and Raft, and optionally of other backends and libraries
     ///
-    /// Installs what is missing, starts three local servers for each backend, and runs the criterion benchmarks. After
-    /// the build, this takes less than 10 minutes. It ends with a table and the path of a page with plots.
-    /// bench/README.md explains the method.
+    /// Installs what is missing, starts three local servers for each backend, and runs the criterion benchmarks:
+    /// failover, handover, throughput and idle cost. By default, this takes less than 10 minutes after the build.
+    /// It ends with tables, a verdict and the path of a page with charts. bench/README.md explains the method.
     Compare(CompareArguments),
-    /// Run the published part of the large benchmark matrix, and update docs/measurements.md and docs/report
-    ///
-    /// Compares all backends with baselines and other libraries. This takes about 2.5 hours after the build,
-    /// and needs an idle machine and no uncommitted changes. It first installs what is missing, and removes
-    /// earlier results. Each result is saved as soon as it is measured, and a failed measurement is retried
-    /// once.
-    Bench(BenchArguments),
-    /// Generate target/report/index.html from the results of the large benchmark matrix
-    Report(ReportArguments),
     /// Run deterministic simulations of a Raft or Paxos group, and check the election guarantees
     ///
     /// `cargo xtask sim --help` lists the options and has examples.

@@ -1,10 +1,10 @@
-//! Measures elapsed time and CPU time. No other module of xtask reads a clock.
+//! Reads the date, elapsed time and CPU time. No other module of xtask reads a clock.
 #![allow(
     clippy::disallowed_methods,
     reason = "durations on a developer's screen; no leadership depends on them"
 )]
 
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime};
 
 /// Measures the time since its creation.
 #[derive(Clone, Copy, Debug)]
@@ -18,6 +18,11 @@ impl Stopwatch {
     pub(crate) fn elapsed(self) -> Duration {
         self.0.elapsed()
     }
+}
+
+/// Returns the time of the wall clock, which file timestamps also use.
+pub(crate) fn wall_time() -> SystemTime {
+    SystemTime::now()
 }
 
 /// How long all processors of the machine have been busy; zero on other systems than Linux. The time of our children

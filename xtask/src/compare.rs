@@ -1,141 +1,228 @@
-//! `cargo xtask compare`: runs the criterion benchmarks `failover`, `handover` and `throughput`, and shows the
-//! backends side by side.
+//! `cargo xtask compare`: runs the criterion benchmarks of the `bench` package, and shows the backends side by
+//! side.
 
-mod table;
+mod catalogue;
+mod charts;
+mod conditions;
+mod publish;
+mod results;
+mod text;
 
 use std::{
-    collections::BTreeSet,
     env, fs,
     io::{self, BufRead, BufReader},
+    path::Path,
     time::Duration,
 };
 
 use anyhow::{Context, Result, ensure};
-use clap::Args;
+use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
-use pulldown_cmark::{Options, Parser, html::push_html};
 
 use crate::{
-    machine::{self, needs},
-    report::{self, STYLE},
+    clock::Stopwatch,
+    machine::{self, Provided, needs},
     run::{self, Run},
 };
-use table::Table;
+use conditions::Conditions;
+pub(crate) use publish::check;
+use results::Results;
+
+/// The backends, as the features of `bench` and the URL schemes name them. The first three are the default.
+const BACKENDS: [&str; 8] = ["etcd", "zk", "raft", "paxos", "postgres", "kubernetes", "redis", "s3"];
+
+/// The options with which criterion saves no new samples, so that there are no results to show.
+const WITHOUT_SAMPLES: [&str; 7] =
+    ["--list", "--test", "--help", "-h", "--discard-baseline", "--load-baseline", "--profile-time"];
 
 /// What to compare.
 #[derive(Debug, Args)]
 pub(crate) struct CompareArguments {
-    /// The backends to compare, separated by commas
-    #[arg(long, value_delimiter = ',', default_value = "etcd,zk,raft", value_parser = crate::report::backends())]
-    pub(crate) backends: Vec<String>,
-    /// Also measure default TTLs, a crash of the consensus leader, and a 10 ms round trip (about 30 minutes
-    /// in total)
+    /// The backends to compare, separated by commas [default: etcd,zk,raft]
+    #[arg(long, value_delimiter = ',', value_parser = BACKENDS)]
+    backends: Vec<String>,
+    /// Additional scenarios, separated by commas
+    #[arg(long, value_delimiter = ',')]
+    scenarios: Vec<Scenario>,
+    /// Also measure other libraries on the same servers, such as Curator, client-go and hashicorp/raft
     #[arg(long)]
-    pub(crate) full: bool,
+    libraries: bool,
+    /// Measure all scenarios and libraries, on all backends unless --backends is set (under an hour)
+    #[arg(long, conflicts_with_all = ["scenarios", "libraries"])]
+    full: bool,
     /// Measure your own cluster instead of local servers, as in etcd://h1:2379,h2:2379
     ///
-    /// Uses only elections named `election-bench.*`, and kills only its own candidates. The peak load is 64 concurrent
-    /// candidates for about 7 seconds. If the URL contains a password, prefer the environment variable.
-    #[arg(long, env = "BENCH_URL", hide_env_values = true, conflicts_with_all = ["backends", "full"])]
-    pub(crate) url: Option<String>,
-    /// Write the table into README.md, and with --full also into bench/README.md
-    #[arg(long, conflicts_with_all = ["backends", "url", "criterion"])]
-    pub(crate) update_docs: bool,
+    /// Uses only elections named `election-bench.*`, and kills only its own candidates. The peak load is 64
+    /// concurrent candidates for about 6 seconds. If the URL contains a password, prefer the environment
+    /// variable.
+    #[arg(long, env = "BENCH_URL", hide_env_values = true)]
+    #[arg(conflicts_with_all = ["backends", "scenarios", "libraries", "full", "resume"])]
+    url: Option<String>,
+    /// Keep the results of the previous run, and measure only what is missing
+    #[arg(long, conflicts_with = "criterion")]
+    resume: bool,
+    /// Write the results into README.md and docs/measurements.md. Commit your changes first
+    #[arg(long, requires = "full", conflicts_with_all = ["backends", "criterion"])]
+    update_docs: bool,
     /// A filter and options for criterion, as in `-- handover --save-baseline before`
     #[arg(last = true)]
-    pub(crate) criterion: Vec<String>,
+    criterion: Vec<String>,
+}
+
+/// The optional variants of `bench::comparison::Scenario`.
+#[derive(Clone, Copy, Debug, PartialEq, Eq, ValueEnum)]
+enum Scenario {
+    /// Failover with each backend's default TTL, instead of 4 s
+    DefaultTtl,
+    /// Failover after the leader's machine dies, with each backend's default TTL
+    DeadMachine,
+    /// Failover when the servers' own leader crashes too (etcd, zk and raft)
+    ServerCrash,
+    /// Failover when the crashed process restarts on the same host
+    Restart,
+    /// Failover after a crash under `elect run` and `elect revoke`
+    Elect,
+    /// Failover, handover and throughput with a round trip of 10 ms (etcd, zk and raft)
+    Latency,
+}
+
+impl CompareArguments {
+    /// Returns the backends whose servers run on this machine.
+    fn local_backends(&self) -> Vec<&str> {
+        match self.backends[..] {
+            _ if self.url.is_some() => Vec::new(),
+            [] if self.full => BACKENDS.into(),
+            [] => BACKENDS[..3].into(),
+            _ => self.backends.iter().map(String::as_str).collect(),
+        }
+    }
+
+    fn scenarios(&self) -> &[Scenario] {
+        if self.full { Scenario::value_variants() } else { &self.scenarios }
+    }
+
+    fn has_libraries(&self) -> bool {
+        self.full || self.libraries
+    }
+
+    /// Returns the features of `bench` to build. Errors do not quote the URL, which may contain a password.
+    fn features(&self) -> Result<Vec<&str>> {
+        let mut features = self.local_backends();
+        features.extend(self.scenarios().contains(&Scenario::Elect).then_some("elect"));
+        if let Some(url) = &self.url {
+            let scheme = url.split_once("://").unwrap_or_default().0;
+            let backend = BACKENDS.into_iter().find(|backend| scheme.starts_with(backend));
+            features.push(backend.with_context(|| {
+                format!("the URL must begin with one of {}://, or a TLS variant", BACKENDS.join("://, "))
+            })?);
+            features.extend((scheme == "zks").then_some("election/zk-tls-aws-lc-rs"));
+        }
+        Ok(features)
+    }
+
+    fn install(&self, features: &[&str]) -> Result<Provided> {
+        let backends = self.local_backends();
+        let provided = machine::provide(&needs::comparison(features.contains(&"etcd"), &backends))?;
+        if backends.contains(&"zk") && machine::provide(needs::ZOOKEEPER).is_err() {
+            // The distribution's package has this file from version 3.5 on.
+            ensure!(
+                fs::exists("/usr/share/java/zookeeper-jute.jar")?,
+                "this distribution's ZooKeeper is too old: use Debian 12, Ubuntu 24.04 or later, or pass `--backends etcd,raft`"
+            );
+            println!("Using the distribution's ZooKeeper, because Debian's latest release is not available.");
+        }
+        if self.has_libraries() {
+            machine::provide(&needs::libraries(&backends)).context(
+                "cannot install the other libraries; to go on without them, pass `--scenarios` instead of `--full` or `--libraries`",
+            )?;
+        }
+        Ok(provided)
+    }
 }
 
 pub(crate) fn run(arguments: &CompareArguments) -> Result<()> {
-    let url = arguments.url.as_deref();
-    let features = match url {
-        Some(url) => features_of(url)?,
-        None => arguments.backends.iter().map(String::as_str).collect(),
-    };
-    let servers = if url.is_some() { &[] } else { &features[..] };
-    let provided = machine::provide(&needs::comparison(features.contains(&"etcd"), servers))?;
-    if servers.contains(&"zk") && machine::provide(needs::ZOOKEEPER).is_err() {
-        // The distribution's package has this file from version 3.5 on.
-        ensure!(
-            fs::exists("/usr/share/java/zookeeper-jute.jar")?,
-            "this distribution's ZooKeeper is too old: use Debian 12, Ubuntu 24.04 or later, or pass `--backends etcd,raft`"
-        );
-        println!("Using the distribution's ZooKeeper, because Debian's latest release is not available.");
-    }
+    let features = arguments.features()?;
+    // Criterion compares each result with the previous one of the same name, so keep the user's cluster apart.
+    let directory = if arguments.url.is_some() { "criterion-cluster" } else { "criterion" };
     let home =
-        env::var_os("CRITERION_HOME").map_or(Ok(run::target_dir().join("criterion")), std::path::absolute)?;
-    let cargo = |options: &[&str]| {
-        let cargo = Run::cargo().args(["bench", "-p", "bench", "--no-default-features"]);
-        let cargo = cargo.args(["--features", &features.join(",")]);
-        let cargo =
-            cargo.env("CRITERION_HOME", &home).env("BENCH_FULL", if arguments.full { "1" } else { "0" });
-        url.iter().fold(provided.to(cargo), |cargo, url| cargo.env("BENCH_URL", url)).args(options)
+        env::var_os("CRITERION_HOME").map_or(Ok(run::target_dir().join(directory)), std::path::absolute)?;
+    let mut conditions =
+        if arguments.resume { Conditions::load(&home)? } else { Conditions::now(arguments.url.is_some()) };
+    if arguments.update_docs {
+        conditions.ensure_publishable()?;
+    }
+
+    let provided = arguments.install(&features)?;
+    let scenarios = arguments.scenarios().iter().filter_map(Scenario::to_possible_value);
+    let scenarios = Vec::from_iter(scenarios.map(|scenario| scenario.get_name().to_owned())).join(",");
+    let cargo = || {
+        let cargo = provided.to(Run::cargo()).args(["bench", "-p", "bench", "--no-default-features"]);
+        let cargo = cargo.args(["--features", &features.join(",")]).env("CRITERION_HOME", &home);
+        let cargo = cargo.env("BENCH_SCENARIOS", &scenarios);
+        let cargo = cargo.env("BENCH_LIBRARIES", if arguments.has_libraries() { "1" } else { "0" });
+        arguments.url.iter().fold(cargo, |cargo, url| cargo.env("BENCH_URL", url))
     };
-    cargo(&["--no-run"]).succeed()?;
+    cargo().args(["--no-run"]).succeed()?;
     // After a failure in the user's cluster, such as a wrong password, the other benchmarks would fail too.
-    let keep_going = url.is_none().then_some("--no-fail-fast");
-    let criterion = || cargo(keep_going.as_slice()).args(["--quiet", "--"]).args(&arguments.criterion);
-    if arguments.criterion.iter().any(|option| ["--list", "--test", "--help", "-h"].contains(&&**option)) {
+    let keep_going = arguments.url.is_none().then_some("--no-fail-fast");
+    let criterion = || cargo().args(keep_going).args(["--quiet", "--"]).args(&arguments.criterion);
+    if arguments.criterion.iter().any(|option| WITHOUT_SAMPLES.iter().any(|it| option.starts_with(it))) {
         return criterion().succeed();
     }
-    let list = criterion().args(["--list"]).into_quiet_command().output()?;
-    ensure!(list.status.success(), "{}", String::from_utf8_lossy(&list.stderr));
-    let list = String::from_utf8(list.stdout)?;
-    let ids: Vec<&str> = list.lines().filter_map(|line| line.strip_suffix(": benchmark")).collect();
-    ensure!(
-        !ids.is_empty(),
-        "no benchmark matches the filter; `cargo xtask compare -- --list` shows their names"
-    );
 
-    // A benchmark that fails keeps the samples of an earlier run, which must not appear in the table.
-    let samples = |id: &str| fs::read(home.join(id).join("new/sample.json")).ok();
-    let earlier: Vec<_> = ids.iter().map(|id| samples(id)).collect();
-    let mut notes = BTreeSet::new();
-    let outcome = measure(criterion(), &ids, &mut notes);
-    let mut table = Table::default();
-    for (id, earlier) in ids.iter().zip(earlier) {
-        if let Some(json) = samples(id).filter(|json| Some(json) != earlier.as_ref()) {
-            table.add(id, &json).with_context(|| format!("cannot read criterion's samples of {id}"))?;
+    let ids = list(criterion())?;
+    let missing = Vec::from_iter(ids.iter().filter(|id| conditions.samples(&home, id).is_none()).cloned());
+    let mut outcome = Ok(());
+    if !missing.is_empty() {
+        let filter = arguments.resume.then(|| format!("^({})$", missing.join("|")));
+        conditions.ensure_unchanged()?;
+        outcome = measure(criterion().args(filter), &missing, &mut conditions, &home);
+    }
+
+    let mut results = Results::default();
+    for id in &ids {
+        if let Some(json) = conditions.samples(&home, id) {
+            results.add(id, &json).with_context(|| format!("cannot read criterion's samples of {id}"))?;
         }
     }
-    if table.is_empty() {
-        return outcome;
+    if !results.is_empty() {
+        let page = home.join("comparison.html");
+        fs::write(&page, charts::page(&results, &conditions.describe())?)?;
+        println!(
+            "\n{}\n{}\n\nCharts: {}",
+            text::for_terminal(&results),
+            conditions.describe(),
+            page.display()
+        );
     }
-    let footer = footer(&notes, url.is_some())?;
-    let text = |is_full| format!("{}\n{footer}", table.markdown(is_full));
-    let page = home.join("comparison.html");
-    fs::write(&page, html(&format!("# Backend comparison\n\n{}\n{}", text(true), table.plots())))?;
-    println!("\n{}\nPlots: {}", text(true), page.display());
     outcome?;
+    ensure!(results.len() == ids.len(), "only {} of {} benchmarks have a result", results.len(), ids.len());
     if arguments.update_docs {
-        report::update("README.md", &text(false))?;
-        if arguments.full {
-            report::update("bench/README.md", &text(true))?;
-        }
+        publish::update(&results, &conditions.describe())?;
     }
     Ok(())
 }
 
-fn html(markdown: &str) -> String {
-    let mut page =
-        format!("<!DOCTYPE html><meta charset=utf-8><title>Backends</title><style>{STYLE}</style><main>");
-    push_html(&mut page, Parser::new_ext(markdown, Options::ENABLE_TABLES));
-    page
+/// Returns the ids of the benchmarks that `criterion` would run.
+fn list(criterion: Run) -> Result<Vec<String>> {
+    let list = criterion.args(["--list"]).into_quiet_command().output()?;
+    ensure!(list.status.success(), "{}", String::from_utf8_lossy(&list.stderr));
+    let list = String::from_utf8(list.stdout)?;
+    let ids =
+        Vec::from_iter(list.lines().filter_map(|line| line.strip_suffix(": benchmark")).map(str::to_owned));
+    ensure!(
+        !ids.is_empty(),
+        "no benchmark matches the filter; `cargo xtask compare -- --list` shows their names"
+    );
+    // Fail now, not after the measurement, if the results would have no place for a benchmark.
+    ids.iter().try_for_each(|id| catalogue::parse(id).map(drop))?;
+    Ok(ids)
 }
 
-/// Returns the features of `bench` that a URL needs. Errors do not quote the URL, which may contain a password.
-fn features_of(url: &str) -> Result<Vec<&'static str>> {
-    let scheme = url.split_once("://").unwrap_or_default().0;
-    let backend = report::backends().into_iter().find(|backend| scheme.starts_with(backend));
-    let backend = backend.with_context(|| {
-        format!("the URL must begin with one of {}://, or a TLS variant", report::backends().join("://, "))
-    })?;
-    Ok([backend].into_iter().chain((scheme == "zks").then_some("election/zk-tls-aws-lc-rs")).collect())
-}
-
-/// Runs the benchmarks, and replaces criterion's status lines with a progress bar. Collects the lines that
-/// belong below the table in `notes`.
-fn measure(criterion: Run, ids: &[&str], notes: &mut BTreeSet<String>) -> Result<()> {
+/// Runs the benchmarks, and replaces criterion's status lines with a progress bar.
+fn measure(criterion: Run, ids: &[String], conditions: &mut Conditions, home: &Path) -> Result<()> {
+    conditions.save(home)?;
+    let stopwatch = Stopwatch::start();
     let (output, writer) = io::pipe()?;
     let mut child = criterion.into_command().stdout(writer.try_clone()?).stderr(writer).spawn()?;
     let style = ProgressStyle::with_template("{spinner} {elapsed_precise} {bar:16} {wide_msg}")?;
@@ -144,14 +231,15 @@ fn measure(criterion: Run, ids: &[&str], notes: &mut BTreeSet<String>) -> Result
     for line in BufReader::new(output).lines() {
         let line = line?;
         if let Some(status) = line.strip_prefix("Benchmarking ") {
-            if let Some(done) = ids.iter().position(|id| *id == status) {
+            if let Some(done) = ids.iter().position(|id| id == status) {
                 bar.set_position(done as u64);
                 bar.suspend(|| println!("\n[{}/{}] {status}", done + 1, ids.len()));
             }
             let estimate = status.find("Collecting").or(status.find("Analyzing"));
             bar.set_message(estimate.map_or("Starting and warming up", |at| &status[at..]).to_owned());
-        } else if line.starts_with("Servers: ") || line.starts_with("Remains ") {
-            if notes.insert(line.clone()) {
+        } else if Conditions::is_note(&line) {
+            if conditions.add_note(&line) {
+                conditions.save(home)?;
                 bar.suspend(|| println!("{line}"));
             }
         } else if !line.is_empty()
@@ -161,19 +249,9 @@ fn measure(criterion: Run, ids: &[&str], notes: &mut BTreeSet<String>) -> Result
         }
     }
     bar.finish_and_clear();
-    ensure!(child.wait()?.success(), "a benchmark failed; the cause is above");
+    let remedy = if conditions.is_cluster { "" } else { ". Add `--resume` to measure only what is missing" };
+    ensure!(child.wait()?.success(), "a benchmark failed; the cause is above{remedy}");
+    let took = Duration::from_secs(stopwatch.elapsed().as_secs());
+    println!("\nThe benchmarks took {}.", humantime::format_duration(took));
     Ok(())
-}
-
-/// Describes the conditions of the run.
-fn footer(notes: &BTreeSet<String>, is_external: bool) -> Result<String> {
-    let servers = Vec::from_iter(notes.iter().filter_map(|note| note.strip_prefix("Servers: "))).join(", ");
-    if is_external {
-        let remains = notes.iter().find(|note| note.starts_with("Remains ")).map_or("", String::as_str);
-        return Ok(format!("Medians, measured on {servers}.\n{remains}.\n"));
-    }
-    let cores = std::thread::available_parallelism()?;
-    Ok(format!(
-        "Medians, measured on {servers}, with a TTL of 4 s.\nAll servers and candidates shared one machine with {cores} cores.\n"
-    ))
 }

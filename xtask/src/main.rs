@@ -1,7 +1,6 @@
 //! `cargo xtask`: the development and CI tasks of this workspace.
 #![forbid(unsafe_code)]
 
-mod bench;
 mod binaries;
 mod check;
 mod cli;
@@ -15,7 +14,6 @@ mod mutants;
 mod package;
 mod picture;
 mod platforms;
-mod report;
 mod run;
 mod runner;
 mod rust_version;
@@ -56,8 +54,6 @@ fn perform(task: Task) -> Result<ExitCode> {
         Task::Faults(arguments) => return Ok(runner::code(runner::faults(&arguments))),
         Task::Soak(arguments) => return Ok(runner::code(runner::soak(&arguments))),
         Task::Compare(arguments) => compare::run(&arguments)?,
-        Task::Bench(arguments) => bench::all(&mut steps, &arguments)?,
-        Task::Report(arguments) => steps.run("report", || report::all(&arguments)),
         Task::Sim(arguments) => return Ok(runner::code(runner::sim(&arguments))),
         Task::Fuzz(arguments) => fuzz::all(&mut steps, &arguments),
         Task::Package(arguments) => steps.run("package", || package::all(&arguments)),

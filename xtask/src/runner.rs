@@ -54,7 +54,7 @@ pub(crate) fn faults(arguments: &RunnerArguments) -> Result<ExitCode> {
 pub(crate) fn soak(arguments: &RunnerArguments) -> Result<ExitCode> {
     // A release build, so that memory use is that of a real service.
     let what =
-        ["--release", "--package", "bench", "--bins", "--features", "matrix,etcd,zk,postgres,kubernetes"];
+        ["--release", "--package", "bench", "--bins", "--features", "footprint,etcd,zk,postgres,kubernetes"];
     build(&needed(arguments, &servers(arguments))?, &what)?;
     run_built("release/soak", arguments)
 }

@@ -15,7 +15,7 @@ use anyhow::{Context, Result};
 use async_trait::async_trait;
 use tokio::time::sleep;
 
-use super::{Create, Raw};
+use super::Raw;
 use crate::clock;
 
 /// A dummy log entry, about as long as the entries that an election writes.
@@ -24,7 +24,7 @@ const ENTRY: [u8; 200] = [7; 200];
 /// A replicated log without a consensus protocol. The leader sends each entry to its followers over loopback,
 /// and every member appends and syncs the entry. A write is committed once a majority has synced it.
 #[derive(Debug)]
-pub struct RawDisk {
+pub(crate) struct RawDisk {
     log: Log,
     followers: Vec<TcpStream>,
     acks: Receiver<u64>,
@@ -37,7 +37,7 @@ impl RawDisk {
     ///
     /// # Errors
     /// If a file or a socket cannot be opened.
-    pub fn new(dir: &Path, members: usize) -> Result<Self> {
+    pub(crate) fn new(dir: &Path, members: usize) -> Result<Self> {
         let (sender, acks) = channel();
         let follower = |i| follower(Log::open(dir, i)?, sender.clone());
         let followers = (1..members).map(follower).collect::<Result<_>>()?;
@@ -48,7 +48,7 @@ impl RawDisk {
     ///
     /// # Errors
     /// When the disk or a follower fails.
-    pub fn commits(&mut self, count: u64) -> Result<Duration> {
+    fn commits(&mut self, count: u64) -> Result<Duration> {
         // The follower acknowledgements needed for a majority: one, in a group of three.
         let needed = self.followers.len().div_ceil(2);
         let (start, mut acks) = (clock::now_ns(), 0);
@@ -79,13 +79,9 @@ impl RawDisk {
 #[async_trait]
 impl Raw for RawDisk {
     /// Times two commits per round: the create and the delete. Concurrent candidates would share these
-    /// commits, and reads need no disk, so neither `create` nor `candidates` matters.
-    async fn rounds(&mut self, _create: Create, _candidates: usize, iters: u64) -> Result<Duration> {
+    /// commits, so `candidates` does not matter.
+    async fn rounds(&mut self, _candidates: usize, iters: u64) -> Result<Duration> {
         self.commits(2 * iters)
-    }
-
-    async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {
-        self.commits(iters)
     }
 
     /// Times one commit per notification, because a member learns of a change by applying it.

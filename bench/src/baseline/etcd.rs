@@ -4,14 +4,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 use async_trait::async_trait;
-use etcd_client::{
-    Client, Compare, CompareOp, EventType, GetOptions, PutOptions, SortOrder, SortTarget, Txn, TxnOp,
-    WatchOptions, WatchStream,
-};
+use etcd_client::{Client, Compare, CompareOp, EventType, PutOptions, Txn, TxnOp, WatchOptions, WatchStream};
 use tokio::sync::mpsc::{UnboundedReceiver, UnboundedSender, unbounded_channel};
 use tokio::time::sleep;
 
-use super::{CURSOR, Create, Raw};
+use super::Raw;
 use crate::{clock, throughput::time_tasks};
 
 /// A lease TTL that outlasts any benchmark. The lease exists only to make the keys resemble those of
@@ -53,13 +50,13 @@ impl RawEtcd {
 
 #[async_trait]
 impl Raw for RawEtcd {
-    async fn rounds(&mut self, create: Create, candidates: usize, iters: u64) -> Result<Duration> {
+    async fn rounds(&mut self, candidates: usize, iters: u64) -> Result<Duration> {
         let tasks = (0..candidates).map(|i| {
             let (client, lease) = (self.writer.clone(), self.lease);
             async move {
                 let key = format!("raw/pair/{i}/");
                 for _ in 0..iters {
-                    self::create(&client, &key, lease, create).await?;
+                    create(&client, &key, lease).await?;
                     client.kv_client().delete(&*key, None).await?;
                 }
                 Ok(())
@@ -68,25 +65,10 @@ impl Raw for RawEtcd {
         time_tasks(tasks).await
     }
 
-    async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {
-        let mut client = self.writer.kv_client();
-        let mut revision =
-            client.put("raw/cursor", CURSOR, None).await?.header().context("no header")?.revision();
-        let start = clock::now_ns();
-        for _ in 0..iters {
-            let unchanged = Compare::mod_revision("raw/cursor", CompareOp::Equal, revision);
-            let put = TxnOp::put("raw/cursor", CURSOR, None);
-            let answer = client.txn(Txn::new().when([unchanged]).and_then([put])).await?;
-            ensure!(answer.succeeded(), "the conditional write failed: another client modified the key");
-            revision = answer.header().context("no header")?.revision();
-        }
-        Ok(clock::since(start))
-    }
-
     async fn pushes(&mut self, iters: u64, rest: Duration) -> Result<Duration> {
         let mut sum = Duration::ZERO;
         for _ in 0..iters {
-            create(&self.writer, "raw/push/x", self.lease, Create::Plain).await?;
+            create(&self.writer, "raw/push/x", self.lease).await?;
             self.arrival(EventType::Put).await?;
             sleep(rest).await;
             let client = self.writer.clone();
@@ -102,16 +84,10 @@ impl Raw for RawEtcd {
 }
 
 /// Creates the key if it is absent.
-async fn create(client: &Client, key: &str, lease: i64, create: Create) -> Result<()> {
+async fn create(client: &Client, key: &str, lease: i64) -> Result<()> {
     let absent = Compare::create_revision(key, CompareOp::Equal, 0);
     let put = TxnOp::put(key, "", Some(PutOptions::new().with_lease(lease)));
-    let newest = GetOptions::new().with_prefix().with_sort(SortTarget::Create, SortOrder::Descend);
-    let ask = TxnOp::get(key, Some(newest.with_limit(2).with_keys_only()));
-    let write = match create {
-        Create::Plain => vec![put],
-        Create::Asking => vec![put, ask],
-    };
-    let answer = client.kv_client().txn(Txn::new().when([absent]).and_then(write)).await?;
+    let answer = client.kv_client().txn(Txn::new().when([absent]).and_then([put])).await?;
     ensure!(answer.succeeded(), "cannot create `{key}`: the key already exists");
     Ok(())
 }

@@ -2,12 +2,12 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, bail};
+use anyhow::Result;
 use async_trait::async_trait;
 use tokio::time::sleep;
-use zookeeper_client::{Acls, Client, CreateMode, CreateOptions, MultiWriteResult};
+use zookeeper_client::{Acls, Client, CreateMode, CreateOptions};
 
-use super::{CURSOR, Create, Raw};
+use super::Raw;
 use crate::{clock, throughput::time_tasks};
 
 /// The ZooKeeper baseline: a client that writes, and a client that watches.
@@ -27,15 +27,12 @@ impl RawZk {
 
 #[async_trait]
 impl Raw for RawZk {
-    async fn rounds(&mut self, create: Create, candidates: usize, iters: u64) -> Result<Duration> {
+    async fn rounds(&mut self, candidates: usize, iters: u64) -> Result<Duration> {
         let tasks = (0..candidates).map(|_| {
             let client = self.writer.clone();
             async move {
                 for _ in 0..iters {
-                    let path = match create {
-                        Create::Plain => plain(&client).await?,
-                        Create::Asking => asking(&client).await?,
-                    };
+                    let path = create(&client).await?;
                     client.delete(&path, None).await?;
                 }
                 Ok(())
@@ -44,19 +41,10 @@ impl Raw for RawZk {
         time_tasks(tasks).await
     }
 
-    async fn conditional_writes(&mut self, iters: u64) -> Result<Duration> {
-        let mut version = self.writer.set_data("/raw", CURSOR.as_bytes(), None).await?.version;
-        let start = clock::now_ns();
-        for _ in 0..iters {
-            version = self.writer.set_data("/raw", CURSOR.as_bytes(), Some(version)).await?.version;
-        }
-        Ok(clock::since(start))
-    }
-
     async fn pushes(&mut self, iters: u64, rest: Duration) -> Result<Duration> {
         let mut sum = Duration::ZERO;
         for _ in 0..iters {
-            let path = plain(&self.writer).await?;
+            let path = create(&self.writer).await?;
             self.watcher.sync(&path).await?;
             let (_, gone) = self.watcher.check_and_watch_stat(&path).await?;
             let client = self.writer.clone();
@@ -79,19 +67,7 @@ impl Raw for RawZk {
 
 const CREATE: CreateOptions<'static> = CreateMode::EphemeralSequential.with_acls(Acls::anyone_all());
 
-async fn plain(client: &Client) -> Result<String> {
+async fn create(client: &Client) -> Result<String> {
     let (_, sequence) = client.create("/raw/n-", b"", &CREATE).await?;
     Ok(format!("/raw/n-{sequence}"))
-}
-
-/// Creates a znode as the backend does. The transaction also writes to the parent, because the parent's stat
-/// in the response contains the number of children.
-async fn asking(client: &Client) -> Result<String> {
-    let mut write = client.new_multi_writer();
-    write.add_create("/raw/n-", b"", &CREATE)?;
-    write.add_set_data("/raw", b"", None)?;
-    match write.commit().await?.swap_remove(0) {
-        MultiWriteResult::Create { path, .. } => Ok(path),
-        other => bail!("unexpected response to a create: {other:?}"),
-    }
 }

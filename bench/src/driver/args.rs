@@ -89,8 +89,8 @@ impl Args {
     /// If an argument is missing or out of range.
     pub fn validate(&self) -> Result<()> {
         ensure!(
-            !self.backend.is_embedded() || matches!(self.verb, Verb::Candidate | Verb::Shards),
-            "{} supports the verbs `shards` and `candidate` only: to measure cycles, send `cycle C S W` to a candidate",
+            !self.backend.is_embedded() || matches!(self.verb, Verb::Candidate | Verb::Idle | Verb::Shards),
+            "{} supports the verbs `idle`, `shards` and `candidate` only: to measure cycles, send `cycle C S W` to a candidate",
             self.backend
         );
         let has_servers = self.url.is_some() || !self.endpoints.is_empty();

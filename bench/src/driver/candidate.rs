@@ -15,8 +15,8 @@ use super::event::{Event, Output};
 use super::input::{Command, Input};
 use super::observer::Observers;
 use super::sampler::{Sampler, SharedHandle};
-use super::{close, connect, cycle};
-use crate::{clock, fsync_counter};
+use super::{close, connect, cycle, fsync_counter};
+use crate::clock;
 
 /// Runs the verb until `quit` or the end of the input.
 pub(super) async fn run(args: &Args, mut input: Input, output: &Output) -> Result<()> {

@@ -24,9 +24,6 @@ pub(super) async fn connect(args: &Args) -> Result<Coordinator> {
         return Ok(election::memory::Service::default().connect());
     }
     let url = args.url.clone().map_or_else(|| url(args), Ok)?;
-    // Measure the restart itself. A linger would only add its own duration, and exceeds the tuned TTLs.
-    let separator = if url.contains('?') { '&' } else { '?' };
-    let url = format!("{url}{separator}lock_linger=0s");
     crate::install_tls_provider();
     let start = clock::now_ns();
     let mut backoff = Backoff::default();

@@ -26,10 +26,7 @@ pub(super) struct External {
 impl External {
     /// Connects, and checks that this process can win an election.
     pub(super) async fn connect(url: &str) -> Result<Self> {
-        let mut backends = Backend::value_variants().iter().copied().filter(|it| *it != Backend::Memory);
-        let backend = backends.find(|backend| url.starts_with(backend.name()));
-        let backend =
-            backend.context("the URL must begin with a backend's scheme, as in `etcd://host:2379`")?;
+        let backend = backend_of(url)?;
         let (url, remains) = isolate(backend, url)?;
         crate::install_tls_provider();
         let (coordinator, election) = (election::connect(&url).await?, format!("{PREFIX}.lock"));
@@ -60,6 +57,13 @@ impl External {
         }
         Ok(())
     }
+}
+
+/// Returns the backend that `url` selects. The error does not quote the URL, which may contain a password.
+pub(crate) fn backend_of(url: &str) -> Result<Backend> {
+    let mut backends = Backend::value_variants().iter().copied().filter(|it| *it != Backend::Memory);
+    let backend = backends.find(|backend| url.starts_with(backend.name()));
+    backend.context("the URL must begin with a backend's scheme, as in `etcd://host:2379`")
 }
 
 /// Returns a URL with which the benchmarks cannot affect applications, and a description of the data left

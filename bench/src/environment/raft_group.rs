@@ -1,24 +1,18 @@
 //! [`Group`]: the Raft or Paxos group of a benchmark.
 //!
 //! Either the first member is embedded in this process and the others are `driver` processes, or all members
-//! are `driver` processes. They can run on separate "hosts", which are network namespaces.
+//! are `driver` processes.
 
-use std::{collections::BTreeMap, path::Path, process::Command, sync::Arc, time::Duration};
+use std::{collections::BTreeMap, path::Path, time::Duration};
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use election::Coordinator;
 use futures::future::BoxFuture;
-use testkit::{
-    Backend, READY_WITHIN, Tuning, WorkDir,
-    net::{Host, Net, NetworkFault, Packets, Rule},
-    ports::Port,
-    tls::RaftCertificates,
-    until,
-};
+use testkit::{Backend, READY_WITHIN, Tuning, WorkDir, ports::Port, tls::RaftCertificates, until};
 use tokio::sync::Mutex;
 
 use super::{Setting, latency::Latency};
-use crate::{baseline::RawDisk, driver_process::Driver, fsync_counter};
+use crate::{baseline::RawDisk, driver_process::Driver};
 
 /// The addresses and data directories of a group, and the members that run as separate processes.
 pub(super) struct Group {
@@ -27,25 +21,17 @@ pub(super) struct Group {
     backend: Backend,
     ttl: Duration,
     tuning: Option<Tuning>,
-    hosts: Vec<Arc<Host>>,
     ports: Vec<Port>,
     /// The advertised addresses, which are those of the delaying proxies if latency is enabled.
     pub(super) endpoints: Vec<String>,
     dir: WorkDir,
     certificates: RaftCertificates,
-    /// The network of the hosts, if the members are on separate hosts.
-    net: Option<Net>,
 }
 
 impl Group {
     /// Reserves the addresses without starting any member.
     pub(super) async fn new(setting: Setting, latency: &mut Latency) -> Result<Self> {
-        let net = setting.in_namespaces.then(Net::new).transpose()?;
-        let hosts = match &net {
-            Some(net) => net.hosts("member", setting.servers)?,
-            None => vec![Host::loopback(); setting.servers],
-        };
-        let ports: Vec<Port> = hosts.iter().map(|host| host.port(7001)).collect::<Result<_>>()?;
+        let ports: Vec<Port> = (0..setting.servers).map(|_| Port::lease()).collect::<Result<_>>()?;
         let endpoints =
             latency.advertise(ports.iter().map(|port| port.address().to_string()).collect()).await?;
         Ok(Self {
@@ -53,12 +39,10 @@ impl Group {
             backend: setting.backend,
             ttl: setting.ttl(),
             tuning: setting.tuning,
-            hosts,
             ports,
             endpoints,
             dir: WorkDir::new("bench-raft-")?,
             certificates: RaftCertificates::new(setting.servers)?,
-            net,
         })
     }
 
@@ -76,7 +60,6 @@ impl Group {
 
     /// Starts the group with its first member in this process, and makes that member the Raft leader.
     pub(super) async fn embed(&self, driver: &Path) -> Result<Coordinator> {
-        fsync_counter::install();
         for i in 1..self.ports.len() {
             self.start_member(driver, i).await?;
         }
@@ -98,7 +81,7 @@ impl Group {
 
     /// Waits for a Raft leader and returns its zero-based index.
     pub(super) async fn leader(&self) -> Result<usize> {
-        let leader = || async { Ok(self.progress().await?.0) };
+        let leader = || self.ready_leader();
         let id = until("a Raft leader", READY_WITHIN, leader).await?;
         // Member ids count from 1.
         Ok(usize::try_from(id)? - 1)
@@ -136,23 +119,6 @@ impl Group {
         }
     }
 
-    /// Describes the group's timing for the report, with the values that the backend parses from the URL.
-    pub(super) fn describe(&self) -> Result<String> {
-        let url = self.url();
-        #[cfg(feature = "paxos")]
-        if self.backend == Backend::Paxos {
-            return Ok(format!("heartbeat={:?}", url.parse::<election::paxos::Config>()?.heartbeat));
-        }
-        #[cfg(feature = "raft")]
-        {
-            let raft = url.parse::<election::raft::Config>()?.raft;
-            let (heartbeat, min, max) = (raft.heartbeat, raft.election_min, raft.election_max);
-            Ok(format!("{} (heartbeat {heartbeat:?}, election timeout {min:?} to {max:?})", self.timing()))
-        }
-        #[cfg(not(feature = "raft"))]
-        anyhow::bail!("cannot parse {url}: the feature `raft` is disabled")
-    }
-
     /// Returns the URL parameters that make a process member `i`.
     fn member_query(&self, i: usize) -> String {
         let data =
@@ -161,37 +127,14 @@ impl Group {
         format!("node={node}&listen={listen}{data}&{}", self.certificates.query(&format!("node-{node}")))
     }
 
-    /// Starts a `driver` on the host of member `i`.
-    pub(super) fn start(&self, i: usize, command: Command) -> Result<Driver> {
-        Driver::run(self.hosts[i].command(command))
-    }
-
-    /// Drops all packets between member `i` and the others.
-    pub(super) fn isolate(&self, i: usize) -> Result<NetworkFault> {
-        ensure!(self.net.is_some(), "cannot partition a member: the group has no network namespaces");
-        NetworkFault::begin(Rule::around(&self.hosts[i], &self.hosts, Packets::Dropped))
-    }
-
     /// Returns the process ids of the members that run as separate processes.
     pub(super) async fn pids(&self) -> Vec<u32> {
         self.members.lock().await.values().map(|member| member.id()).collect()
     }
 
-    /// Returns the number of log fsyncs, summed over all members.
-    pub(super) async fn flushes(&self) -> Result<u64> {
-        let mut flushes = fsync_counter::total();
-        for member in self.members.lock().await.values_mut() {
-            member.send("flushes")?;
-            flushes += member.event("flushes").await?["count"]
-                .as_u64()
-                .context("`flushes` event without `count`")?;
-        }
-        Ok(flushes)
-    }
-
-    /// Returns the Raft leader's id and the total number of committed entries. The future is boxed, so that
-    /// the admin clients are compiled once instead of in every benchmark.
-    pub(super) fn progress(&self) -> BoxFuture<'_, Result<(Option<u64>, u64)>> {
+    /// Returns the Raft leader's id, if all members are ready. The future is boxed, so that the admin clients
+    /// are compiled once instead of in every benchmark.
+    fn ready_leader(&self) -> BoxFuture<'_, Result<Option<u64>>> {
         Box::pin(async {
             let status: election_embedded::GroupStatus = match self.backend {
                 #[cfg(feature = "paxos")]
@@ -205,7 +148,7 @@ impl Group {
             // Report no leader until every member is ready. Callers then stop a member, and the group
             // would lose its majority if a restarted member were still rejoining.
             let all_ready = status.members.iter().all(|member| status.is_ready(member.id));
-            Ok((status.leader.filter(|_| all_ready), status.committed))
+            Ok(status.leader.filter(|_| all_ready))
         })
     }
 

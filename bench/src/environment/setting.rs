@@ -1,6 +1,6 @@
 //! [`Setting`]: the backend of a benchmark, its number of servers and their timeouts.
 
-use std::{fmt, time::Duration};
+use std::time::Duration;
 
 use clap::ValueEnum;
 use testkit::{
@@ -8,7 +8,7 @@ use testkit::{
     need::{self, Tool},
 };
 
-/// A backend with its number of servers and their tuning. Displayed as `etcd-1`, `etcd-short-3` or `etcd-fast-3`.
+/// A backend with its number of servers and their tuning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
 pub struct Setting {
     /// The backend.
@@ -18,8 +18,6 @@ pub struct Setting {
     /// The servers' timeouts. Sessions use the shortest TTL that these timeouts allow. With `None`, the
     /// servers and this library use their default settings.
     pub tuning: Option<Tuning>,
-    /// Whether each server runs in its own network namespace (a "host"), so that it can be partitioned.
-    pub in_namespaces: bool,
     /// Whether the members of a Raft or Paxos group are dedicated servers, so that all candidates are clients.
     pub dedicated: bool,
     /// Whether every link has a round trip of 10 ms. Supported on etcd, ZooKeeper and Raft.
@@ -35,8 +33,6 @@ impl Setting {
             backend,
             servers,
             tuning: Some(Tuning::Usual),
-
-            in_namespaces: false,
             dedicated: false,
             delayed: false,
             fixed_ttl: None,
@@ -48,21 +44,10 @@ impl Setting {
         self.backend.is_embedded() && !self.dedicated
     }
 
-    /// Returns whether the backend has a baseline, which measures its servers or disk without this library.
-    pub fn has_baseline(self) -> bool {
-        !matches!(self.backend, Backend::Memory | Backend::Paxos | Backend::S3)
-    }
-
     /// Returns whether candidates learn of changes only by polling, ten times per TTL. A handover then takes
     /// seconds.
     pub fn polls(self) -> bool {
         self.backend == Backend::S3
-    }
-
-    /// Returns this setting with the given tuning.
-    #[must_use]
-    pub fn tuned(self, tuning: Tuning) -> Self {
-        Self { tuning: Some(tuning), ..self }
     }
 
     /// Uses a TTL long enough for a busy machine, for tests that do not wait for session expiry.
@@ -76,15 +61,6 @@ impl Setting {
     /// Returns the tuning for etcd and ZooKeeper servers.
     pub(super) fn server_tuning(self) -> Tuning {
         self.tuning.unwrap_or(Tuning::Usual)
-    }
-
-    /// Returns this setting with each member in its own network namespace, so that a firewall can partition
-    /// the members. Returns `None` unless the backend is embedded and namespaces are available, which
-    /// requires root.
-    #[must_use]
-    pub fn in_namespaces(self) -> Option<Self> {
-        let possible = self.is_embedded() && need::has(Tool::Namespaces);
-        possible.then_some(Self { in_namespaces: true, ..self })
     }
 
     /// Returns the fixed TTL if one is set, and otherwise the tuning's TTL or the backend's default.
@@ -110,25 +86,6 @@ impl Setting {
             (backend, None) => backend.ttl(Tuning::Usual),
         })
     }
-
-    /// Returns whether this backend is measured with `count` elections or waiting candidates.
-    ///
-    /// Kubernetes and S3 are limited to 100, because larger cases would take minutes. On Kubernetes, each
-    /// held election costs one write per renewal, and a whole queue is stored in one object.
-    pub fn is_measured_with(self, count: usize) -> bool {
-        !matches!(self.backend, Backend::Kubernetes | Backend::S3) || count <= 100
-    }
-}
-
-impl fmt::Display for Setting {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        match (self.backend, self.tuning) {
-            (Backend::Memory, _) => f.write_str("memory"),
-            (backend, Some(Tuning::Fast)) => write!(f, "{backend}-fast-{}", self.servers),
-            (backend, Some(_)) => write!(f, "{backend}-short-{}", self.servers),
-            (backend, None) => write!(f, "{backend}-{}", self.servers),
-        }
-    }
 }
 
 /// Returns whether a backend's feature is enabled and its server is installed. A missing server fails the run
@@ -148,14 +105,12 @@ pub fn is_available(backend: Backend) -> bool {
     is_built && if backend == Backend::Zk { need::has(Tool::OldestZooKeeper) } else { backend.is_installed() }
 }
 
-/// Returns a default setting for each available backend and each cluster size in `servers`.
-pub fn settings(servers: &[usize]) -> Vec<Setting> {
-    let backends = Backend::value_variants().iter().copied().filter(|it| is_available(*it));
-    let on = |backend| {
-        // The in-memory backend has no servers, and Redis and S3 have one, so each gets one setting.
-        let counts =
-            if matches!(backend, Backend::Memory | Backend::Redis | Backend::S3) { &[1] } else { servers };
-        counts.iter().map(move |servers| Setting { tuning: None, ..Setting::new(backend, *servers) })
+/// Returns the default setting of each available backend, with `servers` servers. Redis and S3 always get one.
+pub fn settings(servers: usize) -> Vec<Setting> {
+    let backends = Backend::value_variants().iter().copied();
+    let setting = |backend| {
+        let servers = if matches!(backend, Backend::Redis | Backend::S3) { 1 } else { servers };
+        Setting { tuning: None, ..Setting::new(backend, servers) }
     };
-    backends.flat_map(on).collect()
+    backends.filter(|it| *it != Backend::Memory && is_available(*it)).map(setting).collect()
 }

@@ -93,12 +93,6 @@ impl EtcdOptions {
         self
     }
 
-    /// Its timing, as flags.
-    pub fn describe(&self) -> String {
-        let (heartbeat, election) = (self.heartbeat.as_millis(), self.election.as_millis());
-        format!("--heartbeat-interval={heartbeat} --election-timeout={election}")
-    }
-
     /// The smallest TTL that a server with this timing grants: one and a half election timeouts, in whole seconds.
     pub fn minimum_ttl(&self) -> Duration {
         let seconds = (self.election.as_millis() * 3).div_ceil(2 * 1000);

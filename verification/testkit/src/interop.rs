@@ -160,11 +160,7 @@ impl Latch {
 /// Compiles the Java program `Latch` into that folder.
 pub(crate) fn compile_latch(class_path: &str, folder: &Path) -> Result<()> {
     const SOURCE: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/src/comparison/Latch.java");
-    let mut javac = Command::new("javac");
-    javac.args(["-Xlint:all,-path", "-proc:none", "-cp", class_path, "-d"]).arg(folder).arg(SOURCE);
-    let output = javac.output().context("cannot start javac")?;
-    ensure!(output.status.success(), "javac failed:\n{}", String::from_utf8_lossy(&output.stderr));
-    Ok(())
+    crate::peers::javac(SOURCE.as_ref(), class_path, folder)
 }
 
 /// The class path of the distribution's Curator.

@@ -9,7 +9,7 @@ use std::{
 
 use anyhow::{Context, Result, ensure};
 
-use crate::Backend;
+use crate::{Backend, interop, need};
 
 /// Where `cargo xtask faults` unpacks the other libraries, and where their programs are built.
 const FOLDER: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../target/peers");
@@ -109,6 +109,18 @@ pub fn go_build(source: &Path, program: &Path) -> Result<()> {
     Ok(())
 }
 
+/// Compiles a Java file into `directory`.
+///
+/// # Errors
+/// If `javac` is missing, or the file does not compile.
+pub fn javac(source: &Path, class_path: &str, directory: &Path) -> Result<()> {
+    let mut javac = Command::new("javac");
+    javac.args(["-Xlint:all,-path", "-proc:none", "-cp", class_path, "-d"]).args([directory, source]);
+    let output = javac.output().context("cannot start javac")?;
+    ensure!(output.status.success(), "javac failed:\n{}", String::from_utf8_lossy(&output.stderr));
+    Ok(())
+}
+
 /// The name and the version of an unpacked package: `kazoo 2.11.0`.
 ///
 /// # Errors
@@ -119,7 +131,27 @@ pub fn package_version(package: &str) -> Result<String> {
     line.map(str::to_owned).with_context(|| format!("target/peers/versions has no {package}"))
 }
 
-/// A path in `target/peers`.
-pub(crate) fn path(relative: &str) -> String {
+/// Returns the jars of the unpacked current Curator, or else the distribution's.
+pub(crate) fn curator_jars() -> Vec<PathBuf> {
+    let jar = |part| {
+        let unpacked = PathBuf::from(path(&format!("usr/share/java/curator-{part}.jar")));
+        Some(unpacked).filter(|jar| jar.is_file()).or_else(|| need::jar(&format!("curator-{part}")))
+    };
+    ["recipes", "framework", "client"].into_iter().filter_map(jar).collect()
+}
+
+/// Returns a class path with the current ZooKeeper and Curator, followed by the distribution's jars, which
+/// supply their dependencies.
+///
+/// # Errors
+/// If a jar is missing.
+pub fn java_class_path() -> Result<String> {
+    let zookeeper = need::current_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup")?;
+    let jars = zookeeper.into_iter().chain(curator_jars()).map(|jar| jar.display().to_string());
+    Ok(jars.chain([interop::class_path()?]).collect::<Vec<_>>().join(":"))
+}
+
+/// Returns a path in `target/peers`.
+pub fn path(relative: &str) -> String {
     format!("{FOLDER}/{relative}")
 }

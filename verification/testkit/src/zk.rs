@@ -166,17 +166,6 @@ impl ZkOptions {
         Ok(jars.iter().map(|jar| jar.display().to_string()).collect::<Vec<_>>().join(":"))
     }
 
-    /// Its timing, and the flags of its JVM.
-    pub fn describe(&self) -> String {
-        let Self { tick, init_limit, sync_limit, .. } = self;
-        let jvm = if self.measured { USUAL_JVM } else { TEST_JVM };
-        format!(
-            "tickTime={} initLimit={init_limit} syncLimit={sync_limit} {}",
-            tick.as_millis(),
-            jvm.join(" ")
-        )
-    }
-
     /// The length of a tick.
     pub fn tick_length(&self) -> Duration {
         self.tick

@@ -62,9 +62,9 @@ const ARROWS: &[(&str, &[&str])] = &[
 const OWNERS: &[(&str, &[&str])] = &[
     ("etcd-client", &["election-etcd", "testkit", "bench"]),
     ("zookeeper-client", &["election-zk", "testkit", "bench"]),
-    ("kube", &["election-kubernetes", "testkit", "bench", "examples"]),
-    ("redis", &["election-store", "testkit", "bench"]),
-    ("object_store", &["election-store", "bench"]),
+    ("kube", &["election-kubernetes", "testkit", "examples"]),
+    ("redis", &["election-store", "testkit"]),
+    ("object_store", &["election-store"]),
     ("openraft", &["election-raft"]),
     ("openraft-rt", &["election-raft"]),
     ("openraft-rt-tokio", &["election-raft"]),

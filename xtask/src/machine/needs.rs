@@ -211,6 +211,18 @@ pub(crate) fn comparison(builds_etcd: bool, backends: &[&str]) -> Vec<Need> {
     servers.copied().chain([COMPILER]).chain(builds_etcd.then_some(PROTOC)).collect()
 }
 
+/// What `cargo xtask compare --libraries` needs to build the libraries that it compares with `backends`. Cargo
+/// builds those on PostgreSQL and Redis.
+pub(crate) fn libraries(backends: &[&str]) -> Vec<Need> {
+    let needs = backends.iter().flat_map(|backend| match *backend {
+        "etcd" | "raft" => PEERS.to_vec(),
+        "zk" => [ZOOKEEPER, CURATOR, PEERS].concat(),
+        "kubernetes" => CLIENT_GO.to_vec(),
+        _ => Vec::new(),
+    });
+    needs.collect()
+}
+
 /// What faults on any backend need, but for [`KUBERNETES`].
 pub(crate) fn chaos() -> Vec<Need> {
     [BUILD, OLDEST_ETCD, ZOOKEEPER, POSTGRES, PGBOUNCER, REDIS, NAMESPACES, FAKETIME].concat()

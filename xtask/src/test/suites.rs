@@ -354,8 +354,9 @@ const SUITES: &[Suite] = &[
         name: "benches",
         about: "each benchmark once as a smoke test, and the limits on memory and threads",
         programs: &[("bench upgrades", &[]), ("bench *", ALL)],
-        needs: &[MINIO, NAMESPACES, CLIENT_GO, PEERS],
-        // The whole matrix counts as one test, and it first compiles the other libraries.
+        needs: &[MINIO, CLIENT_GO, CURATOR, PEERS],
+        environment: &[("BENCH_SCENARIOS", "all"), ("BENCH_LIBRARIES", "1")],
+        // All failover benchmarks count as one test, which also compiles the other libraries.
         patience: Duration::from_secs(30 * 60),
         ..LONG
     },

@@ -158,7 +158,7 @@ impl Library {
         match self {
             Self::GoEtcd => go_build("etcd"),
             Self::HashicorpRaft => go_build("hashicorp"),
-            Self::Curator => interop::compile_latch(&java_class_path()?, peers::path("bin").as_ref()),
+            Self::Curator => interop::compile_latch(&peers::java_class_path()?, peers::path("bin").as_ref()),
             Self::ClientGo | Self::ClientGoRelease => ClientGo::program().map(drop),
             _ if self.rust_peer().is_some() => RustPeer::program().map(drop),
             _ => Ok(()),
@@ -225,7 +225,11 @@ impl Library {
             Self::HashicorpRaft => (peers::path("bin/hashicorp").into(), vec![]),
             Self::Curator => (
                 "java".into(),
-                vec!["-cp".into(), format!("{}:{}", peers::path("bin"), java_class_path()?), "Latch".into()],
+                vec![
+                    "-cp".into(),
+                    format!("{}:{}", peers::path("bin"), peers::java_class_path()?),
+                    "Latch".into(),
+                ],
             ),
             Self::Kazoo => ("python3".into(), vec![format!("{SOURCES}/kazoo_candidate.py")]),
             Self::ClientGo => (ClientGo::program()?, vec!["-act".into()]),
@@ -268,7 +272,7 @@ impl Library {
     pub(super) fn versions(self) -> Result<String> {
         let library = match self {
             Self::GoEtcd => peers::package_version("golang-etcd-server-dev")?,
-            Self::Curator => versioned(curator_jars().first().context("Curator is missing")?)?,
+            Self::Curator => versioned(peers::curator_jars().first().context("Curator is missing")?)?,
             Self::HashicorpRaft => peers::package_version("golang-github-hashicorp-raft-dev")?,
             Self::Kazoo => peers::package_version("kazoo")?,
             Self::ClientGo | Self::ClientGoRelease => ClientGo::version()?,
@@ -318,23 +322,6 @@ fn id(i: usize) -> String {
 
 fn go_build(name: &str) -> Result<()> {
     peers::go_build(format!("{SOURCES}/{name}.go").as_ref(), peers::path(&format!("bin/{name}")).as_ref())
-}
-
-/// The unpacked current Curator, or else the distribution's.
-fn curator_jars() -> Vec<PathBuf> {
-    let jar = |part| {
-        let (name, today) =
-            (format!("curator-{part}"), peers::path(&format!("usr/share/java/curator-{part}.jar")));
-        Some(PathBuf::from(today)).filter(|jar| jar.is_file()).or_else(|| need::jar(&name))
-    };
-    ["recipes", "framework", "client"].into_iter().filter_map(jar).collect()
-}
-
-/// The current ZooKeeper and Curator, followed by the distribution's jars, which supply their dependencies.
-fn java_class_path() -> Result<String> {
-    let zookeeper = need::current_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup")?;
-    let jars = zookeeper.into_iter().chain(curator_jars()).map(|jar| jar.display().to_string());
-    Ok(jars.chain([interop::class_path()?]).collect::<Vec<_>>().join(":"))
 }
 
 /// A jar's name and version: `zookeeper.jar` is a link to `zookeeper-3.9.3.jar`.

@@ -103,7 +103,10 @@ impl ClientGo {
     }
 
     /// The program. The first call for each version of its source builds it, which takes minutes, and keeps it in the cache.
-    pub(crate) fn program() -> Result<PathBuf> {
+    ///
+    /// # Errors
+    /// If client-go is not unpacked, or the program does not compile.
+    pub fn program() -> Result<PathBuf> {
         let (folder, mut hasher) = (folder()?, DefaultHasher::new());
         SOURCE.hash(&mut hasher);
         let program = folder.join(format!("candidate-{:016x}", hasher.finish()));
