@@ -47,7 +47,7 @@ pub(crate) struct CompareArguments {
     /// Also measure other libraries on the same servers, such as Curator, client-go and hashicorp/raft
     #[arg(long)]
     libraries: bool,
-    /// Measure all scenarios and libraries, on all backends unless --backends is set (under an hour)
+    /// Measure all scenarios and libraries, on all backends unless --backends is set (about an hour)
     #[arg(long, conflicts_with_all = ["scenarios", "libraries"])]
     full: bool,
     /// Measure your own cluster instead of local servers, as in etcd://h1:2379,h2:2379

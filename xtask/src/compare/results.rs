@@ -142,8 +142,15 @@ impl Results {
             ranking.iter().partition(|other| best.beats(other));
         let superlative = if matches!(row.unit, Unit::Cpu | Unit::Memory) { "cheapest" } else { "fastest" };
         let names = Vec::from_iter(tied.iter().map(|figure| figure.subject.title));
-        if beaten.is_empty() {
-            return Some("all are too close to tell apart".to_owned());
+        match beaten[..] {
+            [] => return Some("all are too close to tell apart".to_owned()),
+            [last] if tied.len() > 3 => {
+                return Some(format!(
+                    "all but {} are {superlative} (too close to tell apart)",
+                    last.subject.title
+                ));
+            }
+            _ => {}
         }
         let winners = match names.split_last()? {
             (only, []) => format!("{only} is {superlative}"),
