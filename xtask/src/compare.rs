@@ -188,12 +188,7 @@ pub(crate) fn run(arguments: &CompareArguments) -> Result<()> {
     if !results.is_empty() {
         let page = home.join("comparison.html");
         fs::write(&page, charts::page(&results, &conditions.describe())?)?;
-        println!(
-            "\n{}\n{}\n\nCharts: {}",
-            text::for_terminal(&results),
-            conditions.describe(),
-            page.display()
-        );
+        println!("\n{}\n{}\n\nCharts: {}", text::all(&results), conditions.describe(), page.display());
     }
     outcome?;
     ensure!(results.len() == ids.len(), "only {} of {} benchmarks have a result", results.len(), ids.len());

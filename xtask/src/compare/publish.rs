@@ -16,7 +16,7 @@ const BEGIN: &str =
 const END: &str = "<!-- results:end -->";
 
 pub(super) fn update(results: &Results, conditions: &str) -> Result<()> {
-    let measurements = format!("{conditions}\n\n{}", text::for_docs(results));
+    let measurements = format!("{conditions}\n\n{}", text::all(results));
     for (path, generated) in [(README, text::for_readme(results)), (MEASUREMENTS, measurements)] {
         fs::write(path, replace(&fs::read_to_string(path)?, &generated).context(path)?)?;
     }

@@ -140,28 +140,30 @@ impl Results {
         }
         let (beaten, tied): (Vec<&Figure>, Vec<&Figure>) =
             ranking.iter().partition(|other| best.beats(other));
-        let superlative = if matches!(row.unit, Unit::Cpu | Unit::Memory) { "cheapest" } else { "fastest" };
+        let is_cost = matches!(row.unit, Unit::Cpu | Unit::Memory);
+        let superlative = if is_cost { "cheapest" } else { "fastest" };
         let names = Vec::from_iter(tied.iter().map(|figure| figure.subject.title));
         match beaten[..] {
             [] => return Some("all are too close to tell apart".to_owned()),
             [last] if tied.len() > 3 => {
+                let worst = if is_cost { "most expensive" } else { "slowest" };
                 return Some(format!(
-                    "all but {} are {superlative} (too close to tell apart)",
+                    "{} is {worst}, and all others are too close to tell apart",
                     last.subject.title
                 ));
             }
             _ => {}
         }
         let winners = match names.split_last()? {
-            (only, []) => format!("{only} is {superlative}"),
+            (only, []) => format!("{only} is {superlative},"),
             (last, others) => {
-                format!("{} and {last} are {superlative} (too close to tell apart)", others.join(", "))
+                format!("{} and {last} are {superlative} (too close to tell apart), up to", others.join(", "))
             }
         };
         // A reader chooses between backends, so skip the winner's other variant.
         let next =
             beaten.iter().find(|other| other.subject.family() != best.subject.family()).unwrap_or(&beaten[0]);
-        Some(format!("{winners}, {} ahead of {}", factor(best.advantage(next)), next.subject.title))
+        Some(format!("{winners} {} ahead of {}", factor(best.advantage(next)), next.subject.title))
     }
 }
 
@@ -205,7 +207,7 @@ pub(super) mod tests {
         ]);
         assert_eq!(
             verdict.unwrap(),
-            "Raft (clients) and ZooKeeper are fastest (too close to tell apart), 2.9× ahead of etcd"
+            "Raft (clients) and ZooKeeper are fastest (too close to tell apart), up to 2.9× ahead of etcd"
         );
     }
 

@@ -11,7 +11,7 @@ const TERMS: [(&[&str], &str); 3] = [
     (&["raft", "paxos"], "\"Clients\" are candidates outside the three servers."),
     (
         &["embedded"],
-        "\"Embedded\" candidates run inside the servers, in the best place: a follower for failover, the consensus leader otherwise.",
+        "\"Embedded\" candidates run inside the servers: in a follower for failover unless a row says otherwise, and in the consensus leader for handover and throughput.",
     ),
     (
         &["baseline"],
@@ -23,14 +23,9 @@ const TERMS: [(&[&str], &str); 3] = [
 pub(super) const ADVICE: &str =
     "Failover depends mostly on the TTL. Use the service that you already operate, or Raft if you have none.";
 
-/// Returns the tables, and then the verdict, which stays on the screen.
-pub(super) fn for_terminal(results: &Results) -> String {
+/// Returns the tables, and then the verdict, which stays on the screen of a terminal.
+pub(super) fn all(results: &Results) -> String {
     format!("{}{}", tables(results), verdict(results))
-}
-
-/// Returns the verdict, and then the tables.
-pub(super) fn for_docs(results: &Results) -> String {
-    format!("{}\n{}", verdict(results), tables(results))
 }
 
 /// Returns the medians of the first section on the main backends.
@@ -112,8 +107,9 @@ fn backends(results: &Results, rows: &[Row], columns: &[&Subject]) -> String {
 }
 
 fn libraries(results: &Results) -> String {
-    let mut lines =
-        vec![["backend", "other library", "row", "theirs", "ours", "ours is"].map(str::to_owned).to_vec()];
+    let mut lines = vec![
+        ["backend", "other library", "measurement", "theirs", "ours", "ours is"].map(str::to_owned).to_vec(),
+    ];
     for library in SUBJECTS {
         let Role::Library(backend) = library.role else { continue };
         for theirs in catalogue::rows().filter_map(|row| results.get(row, library.id)) {
@@ -160,7 +156,7 @@ mod tests {
 
     #[test]
     fn the_output_has_medians_ranges_baselines_libraries_and_a_verdict() {
-        let text = for_terminal(&results(&[
+        let text = all(&results(&[
             ("failover/zk", 0.6e9, 0.2e9),
             ("failover/curator", 3e9, 0.0),
             ("throughput/zk/64", 2e9, 0.0),
@@ -179,7 +175,7 @@ mod tests {
         for expected in [
             speed,
             "- Failover: time from `kill -9`",
-            "| ZooKeeper | Curator       | Failover | 3.00 s | 1.50 s | 2.0× faster |",
+            "| ZooKeeper | Curator       | Failover    | 3.00 s | 1.50 s | 2.0× faster |",
             "- Throughput, 64 candidates: Raft (embedded) is fastest, 2.0× ahead of ZooKeeper.",
         ] {
             assert!(text.contains(expected), "no {expected:?} in:\n{text}");
