@@ -10,3 +10,4 @@ pub(crate) mod runtime;
 #[cfg(test)]
 pub(crate) mod test_log;
 pub(crate) mod timer_slots;
+pub(crate) mod weak_map;

@@ -1,8 +1,7 @@
 //! [`LeaderFeed`]: broadcasts the events of an election's single watch to all its observers in the process.
 
-use std::collections::HashMap;
 use std::fmt;
-use std::sync::{Arc, Weak};
+use std::sync::Arc;
 
 use futures::stream::{StreamExt, unfold};
 use tokio::sync::watch;
@@ -13,28 +12,24 @@ use crate::elector::{LeaderEvent, LeaderEvents};
 use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::leader::Leader;
-use crate::util::mutex::Mutex;
+use crate::util::weak_map::{Entry, WeakMap};
 
 /// The elections that are observed through one coordinator.
 #[derive(Default)]
-pub(crate) struct Observers(Mutex<HashMap<ElectionName, Weak<SharedWatch>>>);
+pub(crate) struct Observers(WeakMap<ElectionName, SharedWatch>);
 
 impl Observers {
     /// Adds an observer. If the election is not watched yet, also returns the feed for the new watch.
     pub(crate) fn join(&self, election: &ElectionName) -> (Observer, Option<LeaderFeed>) {
-        let mut all = self.0.lock();
+        let mut new_feed = None;
         // A watch that has failed is replaced, because a new one may succeed.
-        let running = all.get(election).and_then(Weak::upgrade).filter(|one| !one.read_requests.is_closed());
-        if let Some(shared) = running {
-            return (Observer::new(shared), None);
-        }
-        // Remove dead entries only when the map is full, to amortise the cost over thousands of elections.
-        if all.len() == all.capacity() {
-            all.retain(|_, shared| shared.strong_count() > 0);
-        }
-        let (feed, shared) = LeaderFeed::new();
-        all.insert(election.clone(), Arc::downgrade(&shared));
-        (Observer::new(shared), Some(feed))
+        let is_running = |shared: &SharedWatch| !shared.read_requests.is_closed();
+        let shared = self.0.get_or_create(election, is_running, |entry| {
+            let (feed, shared) = LeaderFeed::new(Some(entry));
+            new_feed = Some(feed);
+            shared
+        });
+        (Observer::new(shared), new_feed)
     }
 }
 
@@ -44,6 +39,8 @@ struct SharedWatch {
     /// because its first event must not come from a read that began before it subscribed.
     read_requests: watch::Sender<u64>,
     state: watch::Receiver<WatchState>,
+    /// The watch's place in [`Observers`], unless the feed is standalone.
+    _entry: Option<Entry<ElectionName, Self>>,
 }
 
 /// The latest state of an election.
@@ -76,7 +73,7 @@ pub struct LeaderFeed {
 pub struct ReadTicket(u64);
 
 impl LeaderFeed {
-    fn new() -> (Self, Arc<SharedWatch>) {
+    fn new(entry: Option<Entry<ElectionName, SharedWatch>>) -> (Self, Arc<SharedWatch>) {
         let (read_requests, requests) = watch::channel(0);
         let (state, receiver) = watch::channel(WatchState::default());
         let feed = Self {
@@ -89,13 +86,13 @@ impl LeaderFeed {
             has_worked: false,
             has_failed: false,
         };
-        (feed, Arc::new(SharedWatch { read_requests, state: receiver }))
+        (feed, Arc::new(SharedWatch { read_requests, state: receiver, _entry: entry }))
     }
 
     /// Creates a standalone feed, which belongs to no coordinator, and the stream of its only observer.
     #[must_use]
     pub fn with_observer() -> (Self, LeaderEvents) {
-        let (feed, shared) = Self::new();
+        let (feed, shared) = Self::new(None);
         let events = unfold(Observer::new(shared), |mut observer| async {
             let item = observer.next().await;
             Some((item, observer))

@@ -1,6 +1,5 @@
 //! [`Registry`]: the workers of a coordinator, which must stop before it closes.
 
-use std::collections::HashMap;
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
@@ -16,6 +15,7 @@ use crate::session::shutdowns::{ShutdownNotice, Shutdowns};
 use crate::util::log_throttle::warn_while_waiting;
 use crate::util::mutex::Mutex;
 use crate::util::runtime::Process;
+use crate::util::weak_map::WeakMap;
 
 /// How long work may take to stop before the worker fails. A failed worker makes the process exit in the
 /// middle of its work, which is no better than being killed. This timeout is therefore longer than the time
@@ -33,7 +33,7 @@ pub(crate) struct Registry {
     shutdowns: Option<watch::Sender<Shutdowns>>,
     workers: Mutex<Workers>,
     /// One tracker for each election that has an elector, a worker, a candidacy or an observer.
-    trackers: Mutex<HashMap<ElectionName, Weak<CandidacyTracker>>>,
+    trackers: WeakMap<ElectionName, CandidacyTracker>,
     process: Process,
 }
 
@@ -57,25 +57,13 @@ impl Registry {
             withdrawals: Withdrawals::default(),
             shutdowns,
             workers: Mutex::default(),
-            trackers: Mutex::default(),
+            trackers: WeakMap::default(),
             process: Process::current(),
         }
     }
 
     pub(crate) fn tracker(&self, election: &ElectionName) -> Arc<CandidacyTracker> {
-        let mut trackers = self.trackers.lock();
-        trackers.get(election).and_then(Weak::upgrade).unwrap_or_else(|| {
-            // Remove unused trackers before the map would grow. Reserving extra capacity afterwards keeps the
-            // amortised cost constant.
-            if trackers.len() == trackers.capacity() {
-                trackers.retain(|_, tracker| tracker.strong_count() > 0);
-                let used = trackers.len();
-                trackers.reserve(used);
-            }
-            let tracker = Arc::default();
-            trackers.insert(election.clone(), Arc::downgrade(&tracker));
-            tracker
-        })
+        self.trackers.get_or_create(election, |_| true, CandidacyTracker::new)
     }
 
     /// Tracks a candidacy in `election` until the returned value is dropped.

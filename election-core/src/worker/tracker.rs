@@ -7,15 +7,19 @@ use std::time::Duration;
 use tokio::sync::watch;
 use tokio::time::Instant;
 
+use crate::candidate::ElectionName;
 use crate::error::{Error, ErrorKind, Operation};
 use crate::fencing::FencingToken;
 use crate::leadership::LeadershipHandle;
 use crate::session::deadline::SessionState;
 use crate::util::mutex::Mutex;
+use crate::util::weak_map::Entry;
 
 /// Tracks each candidacy from the start of its campaign until its record is removed.
-#[derive(Default)]
-pub(crate) struct CandidacyTracker(Mutex<State>);
+pub(crate) struct CandidacyTracker {
+    state: Mutex<State>,
+    _entry: Entry<ElectionName, Self>,
+}
 
 #[derive(Default)]
 struct State {
@@ -33,6 +37,10 @@ struct State {
 }
 
 impl CandidacyTracker {
+    pub(super) fn new(entry: Entry<ElectionName, Self>) -> Arc<Self> {
+        Arc::new(Self { state: Mutex::default(), _entry: entry })
+    }
+
     /// Tracks a candidacy until the returned value is dropped.
     pub(super) fn track(self: &Arc<Self>, withdrawals: &Withdrawals) -> TrackedCandidacy {
         let (session, withdrawal) = (OnceLock::new(), OnceLock::new());
@@ -45,20 +53,20 @@ impl CandidacyTracker {
     /// While there is no record (for example after a resignation), the previous result is kept until a
     /// campaign fails. Otherwise readiness would flap at every transfer and every restart of the work.
     pub(super) fn is_connected(&self) -> bool {
-        let state = self.0.lock();
+        let state = self.state.lock();
         let has_record = state.sessions.iter().any(|session| session.valid().is_ok());
         has_record || (state.sessions.is_empty() && state.last_was_connected)
     }
 
     /// Sets what [`is_connected`](Self::is_connected) returns while there is no record.
     pub(super) fn set_connected(&self, is_connected: bool) {
-        self.0.lock().last_was_connected = is_connected;
+        self.state.lock().last_was_connected = is_connected;
     }
 
     /// Returns whether the election has been used in a way that rules out a wrong configuration as the cause of
     /// `error`. `startup` is how long after the first join the process counts as starting.
     pub(crate) fn has_worked(&self, error: &Error, startup: Duration) -> bool {
-        let state = self.0.lock();
+        let state = self.state.lock();
         match (error.operation(), error.kind()) {
             // The checkpoint can have permissions of its own. If the service denies it right after accepting the
             // first join, the permission was never granted.
@@ -73,13 +81,13 @@ impl CandidacyTracker {
 
     /// Notes that an observer has received the election's state.
     pub(crate) fn observed(&self) {
-        self.0.lock().has_observed = true;
+        self.state.lock().has_observed = true;
     }
 
     /// Notes that a campaign has won, and logs an error if an earlier campaign won a higher token.
     pub(crate) fn won(&self, leadership: &LeadershipHandle) {
         let token = leadership.token();
-        let before = self.0.lock().token.replace(token);
+        let before = self.state.lock().token.replace(token);
         let Some(before) = before.filter(|before| *before > token) else { return };
         // Log under a watchdog, because logging blocks if the stderr pipe is full.
         leadership.under_watchdog(|| {
@@ -121,7 +129,7 @@ impl TrackedCandidacy {
     /// Notes that the service has confirmed the record.
     pub(crate) fn joined(&self, session: Arc<SessionState>) {
         if self.session.set(session.clone()).is_ok() {
-            let mut state = self.tracker.0.lock();
+            let mut state = self.tracker.state.lock();
             state.sessions.push(session);
             state.first_joined.get_or_insert_with(Instant::now);
         }
@@ -129,7 +137,7 @@ impl TrackedCandidacy {
 
     /// Notes that the service has accepted a checkpoint.
     pub(crate) fn saved(&self) {
-        self.tracker.0.lock().has_saved = true;
+        self.tracker.state.lock().has_saved = true;
     }
 
     /// Notes that the candidacy has ended, and that its record has yet to be removed.
@@ -145,7 +153,7 @@ impl TrackedCandidacy {
 
 impl Drop for TrackedCandidacy {
     fn drop(&mut self) {
-        let mut state = self.tracker.0.lock();
+        let mut state = self.tracker.state.lock();
         let own = self.session.get();
         if let Some(index) =
             own.and_then(|own| state.sessions.iter().position(|session| Arc::ptr_eq(session, own)))
@@ -163,15 +171,15 @@ impl Drop for TrackedCandidacy {
 #[cfg(test)]
 mod tests {
     use super::CandidacyTracker;
-    use crate::util::test_log;
+    use crate::util::{test_log, weak_map::WeakMap};
     use crate::{Candidate, Result, memory};
 
     #[tokio::test]
     async fn a_token_that_is_lower_than_the_previous_one_is_logged() -> Result<()> {
         test_log::start();
-        let tracker = CandidacyTracker::default();
         let old = memory::Service::default().connect().elector("e")?;
         let recreated = memory::Service::default().connect().elector("e")?;
+        let tracker = WeakMap::default().get_or_create(old.election(), |_| true, CandidacyTracker::new);
         for (elector, is_lower) in [(&old, false), (&old, false), (&recreated, true)] {
             let leadership = elector.campaign(Candidate::default()).await?;
             tracker.won(&leadership);
