@@ -133,7 +133,7 @@ impl CompareArguments {
         }
         if self.has_libraries() {
             machine::provide(&needs::libraries(&backends)).context(
-                "cannot install the other libraries; to go on without them, pass `--scenarios` instead of `--full` or `--libraries`",
+                "cannot install the other libraries; to continue without them, pass `--scenarios` instead of `--full` or `--libraries`",
             )?;
         }
         Ok(provided)
@@ -175,7 +175,9 @@ pub(crate) fn run(arguments: &CompareArguments) -> Result<()> {
     let mut outcome = Ok(());
     if !missing.is_empty() {
         let filter = arguments.resume.then(|| format!("^({})$", missing.join("|")));
-        conditions.ensure_unchanged()?;
+        if arguments.resume {
+            conditions.ensure_unchanged()?;
+        }
         outcome = measure(criterion().args(filter), &missing, &mut conditions, &home);
     }
 

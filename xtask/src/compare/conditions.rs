@@ -1,6 +1,12 @@
 //! [`Conditions`]: when, where and on which commit the benchmarks ran.
 
-use std::{collections::BTreeSet, fs, path::Path, time::SystemTime};
+use std::{
+    collections::BTreeSet,
+    fs,
+    hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
+    path::Path,
+    time::SystemTime,
+};
 
 use anyhow::{Context, Result, ensure};
 use serde::{Deserialize, Serialize};
@@ -23,22 +29,23 @@ pub(super) struct Conditions {
     started: SystemTime,
     /// Ends with `-dirty` if there were uncommitted changes. `None` outside a git repository.
     commit: Option<String>,
+    /// A hash of the uncommitted changes to tracked files.
+    changes: u64,
     machine: String,
     notes: BTreeSet<String>,
 }
 
 impl Conditions {
     pub(super) fn now(is_cluster: bool) -> Self {
-        let git = Run::new("git").args(["describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]);
-        let git = git.into_quiet_command().output().ok().filter(|output| output.status.success());
-        let commit = git.map(|output| String::from_utf8_lossy(&output.stdout).trim().to_owned());
+        let commit = git(&["describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]);
+        let changes = BuildHasherDefault::<DefaultHasher>::new().hash_one(git(&["diff", "HEAD"]));
 
         let cores = std::thread::available_parallelism().map_or(1, usize::from);
         let cpus = fs::read_to_string("/proc/cpuinfo").unwrap_or_default();
         let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
         let model = model.map_or(std::env::consts::ARCH, |(_, model)| model);
         let machine = format!("{cores} core{} ({model})", if cores == 1 { "" } else { "s" });
-        Self { is_cluster, started: clock::wall_time(), commit, machine, notes: BTreeSet::new() }
+        Self { is_cluster, started: clock::wall_time(), commit, changes, machine, notes: BTreeSet::new() }
     }
 
     pub(super) fn load(home: &Path) -> Result<Self> {
@@ -60,6 +67,10 @@ impl Conditions {
             "the run began on {}, but this is {}: start again without `--resume`",
             self.place(),
             now.place()
+        );
+        ensure!(
+            now.changes == self.changes,
+            "files have been edited since the run began: start again without `--resume`"
         );
         Ok(())
     }
@@ -114,6 +125,12 @@ impl Conditions {
     }
 }
 
+/// Returns the output of a git command, or `None` if it fails.
+fn git(arguments: &[&str]) -> Option<String> {
+    let output = Run::new("git").args(arguments).into_quiet_command().output().ok()?;
+    output.status.success().then(|| String::from_utf8_lossy(&output.stdout).trim().to_owned())
+}
+
 #[cfg(test)]
 mod tests {
     use std::time::Duration;
@@ -141,5 +158,6 @@ mod tests {
         let conditions = Conditions { commit: Some("01234567-dirty".into()), ..Conditions::now(false) };
         assert!(conditions.ensure_unchanged().is_err());
         assert!(conditions.ensure_publishable().is_err());
+        assert!(Conditions { changes: 1, ..Conditions::now(false) }.ensure_unchanged().is_err());
     }
 }

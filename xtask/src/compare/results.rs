@@ -143,9 +143,13 @@ impl Results {
         let is_cost = matches!(row.unit, Unit::Cpu | Unit::Memory);
         let superlative = if is_cost { "cheapest" } else { "fastest" };
         let names = Vec::from_iter(tied.iter().map(|figure| figure.subject.title));
+        // The members of `tied` are close to the best, but can still differ from each other.
+        let is_alone_behind = |last: &Figure| {
+            tied.iter().all(|one| one.advantage(last) > 1.0 && !tied.iter().any(|other| other.beats(one)))
+        };
         match beaten[..] {
             [] => return Some("all are too close to tell apart".to_owned()),
-            [last] if tied.len() > 3 => {
+            [last] if tied.len() > 3 && is_alone_behind(last) => {
                 let worst = if is_cost { "most expensive" } else { "slowest" };
                 return Some(format!(
                     "{} is {worst}, and all others are too close to tell apart",
@@ -209,6 +213,20 @@ pub(super) mod tests {
             verdict.unwrap(),
             "Raft (clients) and ZooKeeper are fastest (too close to tell apart), up to 2.9× ahead of etcd"
         );
+    }
+
+    #[test]
+    fn a_backend_is_called_slowest_only_if_it_has_the_worst_median() {
+        let with_redis = |first, step| {
+            let close = ["failover/etcd", "failover/raft", "failover/paxos"].map(|id| (id, 100.0, 0.1));
+            verdict(&[&close[..], &[("failover/zk", 150.0, 0.1), ("failover/redis", first, step)]].concat())
+        };
+        assert_eq!(
+            with_redis(100.0, 0.1).unwrap(),
+            "ZooKeeper is slowest, and all others are too close to tell apart"
+        );
+        // Redis's samples overlap with the best backend's, but its median is worse than ZooKeeper's.
+        assert!(!with_redis(1.0, 40.0).unwrap().contains("slowest"));
     }
 
     #[test]
