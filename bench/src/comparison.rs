@@ -17,6 +17,7 @@ use tokio::runtime::Runtime;
 use crate::{
     environment::{Environment, Setting, backend_of, settings},
     library::Library,
+    throughput::campaign_and_resign,
 };
 
 /// The shortest TTL that ZooKeeper grants with its default settings.
@@ -50,7 +51,8 @@ impl Scenario {
     /// Returns everything that can be measured in this scenario, without starting any server. `driver` is the
     /// path of the `driver` binary.
     pub fn subjects(self, driver: &'static str) -> Vec<Subject> {
-        let servers = |source| Rc::new(Servers { source, driver, running: OnceCell::new() });
+        let servers =
+            |source| Rc::new(Servers { source, driver, running: OnceCell::new(), is_warm: OnceCell::new() });
         // Only `cargo bench` may use `BENCH_URL`. `cargo test` must never reach the user's cluster.
         if let Ok(url) = env::var("BENCH_URL")
             && env::args().any(|arg| arg == "--bench")
@@ -171,12 +173,24 @@ impl Subject {
         })
     }
 
-    /// Like [`servers`](Self::servers), but also [prepares](Environment::prepare_sample) them for a sample of
-    /// fast operations.
+    /// Like [`servers`](Self::servers), but also prepares them for a sample of fast operations.
     pub fn warm_servers(&self) -> &Environment {
-        block_on(self.servers().prepare_sample());
-        self.servers()
+        let environment = self.servers();
+        let is_local = matches!(self.servers.source, Source::Local(_));
+        if is_local && environment.setting().backend == Backend::Zk && crate::is_measuring() {
+            self.servers.is_warm.get_or_init(|| block_on(warm_up(environment)));
+        }
+        block_on(environment.restore_raft_leader());
+        environment
     }
+}
+
+/// Warms up the JIT compiler of ZooKeeper's servers.
+async fn warm_up(environment: &Environment) -> Result<()> {
+    let mut raw = environment.raw().await?;
+    raw.rounds(64, 100).await?;
+    campaign_and_resign(&environment.local().await?, 64, 100).await?;
+    raw.pushes(if environment.setting().delayed { 100 } else { 1500 }, Duration::ZERO).await.map(drop)
 }
 
 enum Source {
@@ -188,6 +202,7 @@ struct Servers {
     source: Source,
     driver: &'static str,
     running: OnceCell<Environment>,
+    is_warm: OnceCell<()>,
 }
 
 impl Drop for Servers {

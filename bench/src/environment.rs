@@ -30,7 +30,7 @@ use testkit::{
 use testkit::{minio::Minio, store::Cells};
 use tokio::sync::OnceCell;
 
-use crate::{baseline::Raw, driver_process::Driver, throughput::campaign_and_resign};
+use crate::{baseline::Raw, driver_process::Driver};
 use external::External;
 pub(crate) use external::backend_of;
 use latency::Latency;
@@ -54,7 +54,6 @@ pub struct Environment {
     /// baseline's. A follower has to forward writes, so a random choice of server would add noise.
     leader: String,
     endpoints: Vec<String>,
-    warmed_up: OnceCell<()>,
     /// The number of delays that [`shift_poll_phase`](Self::shift_poll_phase) has inserted so far.
     shifts: AtomicU32,
     // Fields drop in order: the coordinator before the servers.
@@ -156,7 +155,6 @@ impl Environment {
             driver: driver.to_owned(),
             leader: String::new(),
             endpoints: Vec::new(),
-            warmed_up: OnceCell::new(),
             shifts: AtomicU32::new(0),
             local: OnceCell::new(),
             servers,
@@ -172,20 +170,12 @@ impl Environment {
         if let Running::External(cluster) = self.servers { cluster.close().await } else { Ok(()) }
     }
 
-    /// Prepares the servers for a sample. The first call warms up ZooKeeper's JIT compiler. If this process
-    /// embeds a Raft member, that member is made the Raft leader again if necessary.
+    /// If this process embeds a Raft member, makes that member the Raft leader again.
     ///
     /// # Errors
     /// If the servers do not respond.
-    pub async fn prepare_sample(&self) -> Result<()> {
-        let warm_up = || async {
-            let mut raw = self.raw().await?;
-            raw.rounds(64, 100).await?;
-            campaign_and_resign(&self.local().await?, 64, 100).await?;
-            raw.pushes(if self.setting.delayed { 100 } else { 1500 }, Duration::ZERO).await.map(drop)
-        };
+    pub(crate) async fn restore_raft_leader(&self) -> Result<()> {
         match &self.servers {
-            Running::Zk(_) if crate::is_measuring() => self.warmed_up.get_or_try_init(warm_up).await.copied(),
             Running::Raft(group) if self.setting.is_embedded() && self.local.initialized() => {
                 group.lead_from_here(&self.driver).await
             }

@@ -1,19 +1,20 @@
 //! [`Failovers`]: the workload of the failover benchmarks.
 
 mod candidates;
-mod many;
+mod many_elections;
 mod supervised;
 
 use std::time::Duration;
 
 use anyhow::{Context, Result};
 use futures::future::try_join_all;
+use rustix::process::Signal;
 use testkit::Backend;
 
 use crate::{
     comparison::Kind,
     environment::{Environment, phase},
-    library::{Library, Rivals, hashicorp},
+    library::{Library, LibraryCandidates, hashicorp},
 };
 use candidates::Candidates;
 use supervised::Supervised;
@@ -113,7 +114,7 @@ enum Election {
     Ours(Candidates),
     Many,
     Supervised(Box<Supervised>),
-    Library(Box<Rivals>, Fault),
+    Library(Box<LibraryCandidates>, Signal),
     Hashicorp,
 }
 
@@ -122,7 +123,8 @@ impl Election {
         Ok(match (kind, fault) {
             (Kind::Library(Library::HashicorpRaft), _) => Self::Hashicorp,
             (Kind::Library(library), _) => {
-                Self::Library(Box::new(Rivals::start(library, environment).await?), fault)
+                let signal = if fault == Fault::Pause { Signal::STOP } else { Signal::KILL };
+                Self::Library(Box::new(LibraryCandidates::start(library, environment).await?), signal)
             }
             (_, Fault::CrashOfMany) => Self::Many,
             (_, Fault::CrashUnder(supervisor)) => {
@@ -136,10 +138,9 @@ impl Election {
     async fn failover(&mut self, environment: &Environment, phase: f64) -> Result<Duration> {
         match self {
             Self::Ours(candidates) => candidates.failover(environment, phase).await,
-            Self::Many => many::failover(environment, phase).await,
+            Self::Many => many_elections::failover(environment, phase).await,
             Self::Supervised(candidates) => candidates.failover(environment).await,
-            Self::Library(rivals, Fault::Pause) => rivals.pause_leader(environment, phase).await,
-            Self::Library(rivals, _) => rivals.kill_leader(environment, phase).await,
+            Self::Library(candidates, signal) => candidates.replace_leader(environment, *signal, phase).await,
             Self::Hashicorp => hashicorp::pause_leader(phase).await,
         }
     }

@@ -4,6 +4,7 @@ use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use election::{Candidate, Coordinator, Elector, Leadership};
+use rustix::process::Signal;
 use tokio::task::JoinSet;
 
 use crate::{
@@ -12,7 +13,7 @@ use crate::{
     clock,
     comparison::Kind,
     environment::{Environment, phase},
-    library::{Library, Rivals, Workload},
+    library::{Library, LibraryCandidates, Workload},
 };
 
 /// The minimum time for which a candidate waits in the queue before a handover.
@@ -27,7 +28,7 @@ enum Candidates {
     /// Another library's program, which runs both candidates and times them itself.
     InOneProcess(Workload, Duration),
     /// Another library's candidate processes, and the number of handovers so far.
-    InTwoProcesses(Box<Rivals>, u32),
+    InTwoProcesses(Box<LibraryCandidates>, u32),
 }
 
 impl Handovers {
@@ -46,7 +47,7 @@ impl Handovers {
                 Candidates::InOneProcess(Workload::start(library, environment).await?, queued_for)
             }
             Kind::Library(library) => {
-                Candidates::InTwoProcesses(Box::new(Rivals::start(library, environment).await?), 0)
+                Candidates::InTwoProcesses(Box::new(LibraryCandidates::start(library, environment).await?), 0)
             }
         }))
     }
@@ -62,9 +63,9 @@ impl Handovers {
                 Candidates::Ours(pair) => pair.hand_over(environment).await?,
                 Candidates::Baseline(raw) => raw.pushes(1, QUEUED_FOR).await?,
                 Candidates::InOneProcess(workload, queued_for) => workload.handovers(1, *queued_for).await?,
-                Candidates::InTwoProcesses(rivals, count) => {
+                Candidates::InTwoProcesses(candidates, count) => {
                     *count += 1;
-                    rivals.hand_over(environment, phase(*count)).await?
+                    candidates.replace_leader(environment, Signal::INT, phase(*count)).await?
                 }
             };
         }

@@ -3,8 +3,8 @@
 //! The programs in `bench/libraries` and `verification/peers` run them. `cargo xtask compare --libraries`
 //! downloads what those programs need.
 
+mod candidates;
 pub(crate) mod hashicorp;
-mod rivals;
 
 use std::{fs, process::Command, time::Duration};
 
@@ -17,7 +17,7 @@ use testkit::{
 };
 
 use crate::{driver_process::Driver, environment::Environment};
-pub(crate) use rivals::Rivals;
+pub(crate) use candidates::LibraryCandidates;
 
 const SOURCES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/libraries");
 
@@ -86,10 +86,7 @@ impl Library {
         let go_build =
             |source| peers::go_build(format!("{SOURCES}/{source}").as_ref(), self.program().as_ref());
         let named = |name: &str, package| {
-            // Debian appends its own revision, as in `golang-etcd-server-dev 3.5.16-4`.
-            let line = peers::package_version(package)?;
-            let version = line[package.len()..].split(['-', '+']).next().unwrap_or_default();
-            Ok(format!("{name}{version}"))
+            Ok(format!("{name} {}", upstream_version(&peers::package_version(package)?)))
         };
         match self {
             Self::GoEtcd => {
@@ -105,9 +102,7 @@ impl Library {
             #[cfg(feature = "kubernetes")]
             Self::ClientGo => {
                 ClientGo::program()?;
-                let line = ClientGo::version()?;
-                let version = line.split(' ').nth(1).and_then(|version| version.split('-').next());
-                Ok(format!("client-go {}", version.unwrap_or_default()))
+                Ok(format!("client-go {}", upstream_version(&ClientGo::version()?)))
             }
             Self::Rust(peer) => RustPeer::program().and_then(|_| peer.version()),
         }
@@ -133,6 +128,12 @@ impl Library {
         command.args([mode, servers, election]).arg(ttl.as_millis().to_string()).env("NO_PROXY", "*");
         Ok(command)
     }
+}
+
+/// Returns `3.5.16` for `golang-etcd-server-dev 3.5.16-4`, which ends with Debian's own revision.
+fn upstream_version(package_and_version: &str) -> &str {
+    let version = package_and_version.split(' ').nth(1).unwrap_or_default();
+    version.split(['-', '+']).next().unwrap_or_default()
 }
 
 /// A program that runs another library's elections on request, and reports how long they took.

@@ -1,4 +1,4 @@
-//! [`Rivals`]: two candidate processes of another library.
+//! [`LibraryCandidates`]: two candidate processes of another library.
 
 use std::{mem, process::Command, time::Duration};
 
@@ -15,40 +15,27 @@ use crate::{clock, environment::Environment};
 const SETTLE: Duration = Duration::from_millis(100);
 
 /// A leader and a waiting candidate. After each fault, a new candidate joins the election.
-///
-/// The methods that inject a fault return the time until the waiting candidate leads. Their `phase`, from 0 to
-/// 1, places the fault within the waiting candidate's poll interval and the leader's renewal interval.
-pub(crate) struct Rivals {
+pub(crate) struct LibraryCandidates {
     library: Library,
     election: String,
     leader: LineProcess,
     next: LineProcess,
 }
 
-impl Rivals {
+impl LibraryCandidates {
     /// Starts a new election.
     pub(crate) async fn start(library: Library, environment: &Environment) -> Result<Self> {
-        let election = format!("rivals-{}", clock::now_ns());
+        let election = format!("library-{}", clock::now_ns());
         let mut leader = join(library, environment, &election).await?;
         leads(&mut leader).await?;
         let next = join_queue(library, environment, &election).await?;
         Ok(Self { library, election, leader, next })
     }
 
-    pub(crate) async fn kill_leader(&mut self, environment: &Environment, phase: f64) -> Result<Duration> {
-        self.replace_leader(environment, Signal::KILL, phase).await
-    }
-
-    pub(crate) async fn pause_leader(&mut self, environment: &Environment, phase: f64) -> Result<Duration> {
-        self.replace_leader(environment, Signal::STOP, phase).await
-    }
-
-    /// Asks the leader to resign and exit.
-    pub(crate) async fn hand_over(&mut self, environment: &Environment, phase: f64) -> Result<Duration> {
-        self.replace_leader(environment, Signal::INT, phase).await
-    }
-
-    async fn replace_leader(
+    /// Sends `signal` to the leader, and returns the time until the waiting candidate leads. SIGINT asks the
+    /// leader to resign and exit. `phase`, from 0 to 1, places the signal within the waiting candidate's poll
+    /// interval and the leader's renewal interval.
+    pub(crate) async fn replace_leader(
         &mut self,
         environment: &Environment,
         signal: Signal,
