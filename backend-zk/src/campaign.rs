@@ -35,8 +35,6 @@ pub struct Record {
     /// given it up. The coordinator keeps its current session alive.
     pub(crate) session: Weak<Session>,
     pub(crate) config: Arc<Config>,
-    /// The path of the election's znode.
-    election: String,
     /// The record's path without the sequence number.
     prefix: Arc<str>,
     value: Bytes,
@@ -75,7 +73,6 @@ impl Record {
         Ok(Self {
             session: Arc::downgrade(session),
             config: config.clone(),
-            election,
             registration: session.own_records.register(guid, prefix.clone())?,
             prefix,
             value: candidate.value().clone(),
@@ -90,6 +87,11 @@ impl Record {
         })
     }
 
+    /// Returns the path of the election's znode.
+    fn election(&self) -> &str {
+        self.prefix.rsplit_once('/').unwrap_or_default().0
+    }
+
     /// Returns the record's znode, if it is known to have been created.
     pub(crate) fn own(&self) -> Option<OwnNode> {
         match &*self.node.lock() {
@@ -102,7 +104,7 @@ impl Record {
     /// response.
     async fn find(&self, session: &Session) -> Result<Option<OwnNode>, zk::Error> {
         if matches!(*self.node.lock(), Node::Unknown) {
-            let found = OwnNode::find(session, &self.election, &self.prefix).await?;
+            let found = OwnNode::find(session, self.election(), &self.prefix).await?;
             *self.node.lock() = found.map_or(Node::Absent, Node::Created);
         }
         Ok(self.own())
@@ -111,7 +113,7 @@ impl Record {
     async fn create(&self, session: &Session) -> Result<OwnNode, zk::Error> {
         // The state remains `Unknown` if this future is dropped because the attempt times out.
         *self.node.lock() = Node::Unknown;
-        let created = OwnNode::create(session, &self.election, &self.prefix, &self.value).await;
+        let created = OwnNode::create(session, self.election(), &self.prefix, &self.value).await;
         *self.node.lock() = match &created {
             Ok(own) => Node::Created(own.clone()),
             Err(error) => {
@@ -129,7 +131,7 @@ impl Record {
             None => self.create(session).await?,
         };
         let children =
-            if own.alone { Vec::new() } else { session.client.list_children(&self.election).await? };
+            if own.alone { Vec::new() } else { session.client.list_children(self.election()).await? };
         Ok((own, children))
     }
 
@@ -143,7 +145,7 @@ impl Record {
     }
 
     fn checkpoint_node<'a>(&'a self, session: &'a Session) -> CheckpointNode<'a> {
-        let (root, election) = self.election.rsplit_once('/').unwrap_or_default();
+        let (root, election) = self.election().rsplit_once('/').unwrap_or_default();
         CheckpointNode::new(session, root, election)
     }
 
@@ -167,7 +169,7 @@ impl CandidateRecord for Record {
             session.yield_to_renewal().await;
             loop {
                 match self.try_join(&session).await {
-                    Err(zk::Error::NoNode) => session.create_election(&self.election).await?,
+                    Err(zk::Error::NoNode) => session.create_election(self.election()).await?,
                     joined => return joined,
                 }
             }
@@ -176,7 +178,7 @@ impl CandidateRecord for Record {
         let deadline = *self.join_by.get_or_init(|| Instant::now() + self.config.session.timeout);
         ControlFlow::Break(match timeout_at(deadline, attempt).await {
             Ok(Ok((own, _))) if znode_name::has_overflowed(own.name()) => {
-                Err(sequence_exhausted(&self.election))
+                Err(sequence_exhausted(self.election()))
             }
             Ok(Ok((own, _))) if own.alone => Ok(Joined::First(own.token)),
             Ok(Ok(position)) => Ok(Joined::Behind(position)),
@@ -202,12 +204,7 @@ impl CandidateRecord for Record {
 
     fn elected(&self, leadership: LeadershipHandle) {
         let own = self.own().expect("a record that has won was created");
-        tokio::spawn(watch_leader(
-            leadership.ignoring_stop(),
-            self.session.clone(),
-            own,
-            self.watch.lock().take(),
-        ));
+        spawn_leader_watch(leadership.ignoring_stop(), self.session.clone(), own, self.watch.lock().take());
     }
 
     async fn load_checkpoint(&self) -> Result<Checkpoint> {
@@ -497,40 +494,42 @@ fn sequence_exhausted(election: &str) -> Error {
     ))
 }
 
-/// Ends a leadership when its record is deleted. Returns when the record or the session is gone. This task
-/// holds only a weak reference to the session, so it does not keep the session open.
-async fn watch_leader(
+/// Spawns a task that ends a leadership when its record is deleted. The task exits when the record or the
+/// session is gone. It holds only a weak reference to the session, so it does not keep the session open.
+fn spawn_leader_watch(
     leadership: LeadershipHandle,
     session: Weak<Session>,
     own: OwnNode,
     mut watch: Option<Watch>,
 ) {
-    // Box the larger futures. Otherwise they would be stored inside this task, and occupy memory for as long
-    // as the leadership lasts.
-    if watch.is_none() {
-        Box::pin(sleep(WATCH_DELAY)).await;
-    } else if session.upgrade().is_some_and(|session| session.watch_budget.exceeds_leader_limit()) {
-        // Leave the watch budget to waiting candidates. This record is polled from now on.
-        watch = None;
-    }
-    loop {
-        let set = match watch.take() {
-            Some(set) => set,
-            None => match Box::pin(watch_own(&leadership, &session, &own)).await {
-                Ok(Some(set)) => set,
-                Ok(None) => return,
-                Err(Loss::Deposed) => return depose(&leadership),
-                Err(_) => return,
-            },
-        };
-        match set.changed.await.event_type {
-            // If we deleted the record ourselves by resigning, `depose` has no effect.
-            zk::EventType::NodeDeleted => return depose(&leadership),
-            // The session task handles the end of the session.
-            zk::EventType::Session => return,
-            _ => {}
+    // The task occupies memory for as long as the leadership lasts. To keep it small, box the larger futures, and
+    // use an async block: an `async fn` would store its arguments twice.
+    tokio::spawn(async move {
+        if watch.is_none() {
+            Box::pin(sleep(WATCH_DELAY)).await;
+        } else if session.upgrade().is_some_and(|session| session.watch_budget.exceeds_leader_limit()) {
+            // Leave the watch budget to waiting candidates. This record is polled from now on.
+            watch = None;
         }
-    }
+        loop {
+            if watch.is_none() {
+                match Box::pin(watch_own(&leadership, &session, &own)).await {
+                    Ok(set) => watch = set,
+                    Err(Loss::Deposed) => return depose(&leadership),
+                    Err(_) => return,
+                }
+            }
+            // Without a watch, the session polls the record.
+            let Some(set) = &mut watch else { return };
+            match (&mut set.changed).await.event_type {
+                // If we deleted the record ourselves by resigning, `depose` has no effect.
+                zk::EventType::NodeDeleted => return depose(&leadership),
+                // The session task handles the end of the session.
+                zk::EventType::Session => return,
+                _ => watch = None,
+            }
+        }
+    });
 }
 
 /// Sets the watch on our own record. If the watch budget is exhausted, registers the record for polling and returns

@@ -130,6 +130,8 @@ impl TrackedCandidacy {
     pub(crate) fn joined(&self, session: Arc<SessionState>) {
         if self.session.set(session.clone()).is_ok() {
             let mut state = self.tracker.state.lock();
+            // Most elections have one candidacy, but `push` would allocate room for four.
+            state.sessions.reserve_exact(1);
             state.sessions.push(session);
             state.first_joined.get_or_insert_with(Instant::now);
         }
