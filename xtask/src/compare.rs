@@ -20,7 +20,7 @@ use clap::{Args, ValueEnum};
 use indicatif::{ProgressBar, ProgressStyle};
 
 use crate::{
-    clock::Stopwatch,
+    clock::{self, Stopwatch},
     machine::{self, Provided, needs},
     run::{self, Run},
 };
@@ -188,9 +188,18 @@ pub(crate) fn run(arguments: &CompareArguments) -> Result<()> {
         }
     }
     if !results.is_empty() {
+        let mut description = conditions.describe();
+        if results.len() < ids.len() {
+            let missing = ids.len() - results.len();
+            description =
+                format!("INCOMPLETE: {missing} of {} benchmarks have no result.\n{description}", ids.len());
+        }
         let page = home.join("comparison.html");
-        fs::write(&page, charts::page(&results, &conditions.describe())?)?;
-        println!("\n{}\n{}\n\nCharts: {}", text::all(&results), conditions.describe(), page.display());
+        fs::write(&page, charts::page(&results, &description)?)?;
+        println!("\n{}\n{description}\n\nCharts: {}", text::all(&results), page.display());
+    }
+    if outcome.is_err() && arguments.url.is_none() && arguments.criterion.is_empty() {
+        println!("\nTo measure only what is missing, repeat the command with `--resume`.");
     }
     outcome?;
     ensure!(results.len() == ids.len(), "only {} of {} benchmarks have a result", results.len(), ids.len());
@@ -219,6 +228,7 @@ fn list(criterion: Run) -> Result<Vec<String>> {
 /// Runs the benchmarks, and replaces criterion's status lines with a progress bar.
 fn measure(criterion: Run, ids: &[String], conditions: &mut Conditions, home: &Path) -> Result<()> {
     conditions.save(home)?;
+    let since = clock::wall_time();
     let stopwatch = Stopwatch::start();
     let (output, writer) = io::pipe()?;
     let mut child = criterion.into_command().stdout(writer.try_clone()?).stderr(writer).spawn()?;
@@ -229,6 +239,8 @@ fn measure(criterion: Run, ids: &[String], conditions: &mut Conditions, home: &P
         let line = line?;
         if let Some(status) = line.strip_prefix("Benchmarking ") {
             if let Some(done) = ids.iter().position(|id| id == status) {
+                conditions.add_measured(home, ids, since);
+                conditions.save(home)?;
                 bar.set_position(done as u64);
                 bar.suspend(|| println!("\n[{}/{}] {status}", done + 1, ids.len()));
             }
@@ -246,8 +258,10 @@ fn measure(criterion: Run, ids: &[String], conditions: &mut Conditions, home: &P
         }
     }
     bar.finish_and_clear();
-    let remedy = if conditions.is_cluster { "" } else { ". Add `--resume` to measure only what is missing" };
-    ensure!(child.wait()?.success(), "a benchmark failed; the cause is above{remedy}");
+    let status = child.wait()?;
+    conditions.add_measured(home, ids, since);
+    conditions.save(home)?;
+    ensure!(status.success(), "a benchmark failed; the cause is above");
     let took = Duration::from_secs(stopwatch.elapsed().as_secs());
     println!("\nThe benchmarks took {}.", humantime::format_duration(took));
     Ok(())

@@ -114,8 +114,10 @@ fn isolate(backend: Backend, url: &str) -> Result<(String, String)> {
             (with("prefix", &prefix), format!("one object per election; remove them with `{command}`"))
         }
         Backend::Kubernetes => {
-            let command = format!("kubectl get lease -o name | grep -F /{PREFIX}. | xargs kubectl delete");
-            (url.into(), format!("one Lease per election; in their namespace, remove them with `{command}`"))
+            let namespace = query.get("namespace").map(|name| format!(" -n {name}")).unwrap_or_default();
+            let list = format!("kubectl{namespace} get lease -o name | grep -F /{PREFIX}.");
+            let command = format!("{list} | xargs -r kubectl{namespace} delete");
+            (url.into(), format!("one Lease per election; remove them with `{command}`"))
         }
         _ => (url.into(), "nothing".into()),
     })

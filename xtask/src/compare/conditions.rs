@@ -1,10 +1,10 @@
 //! [`Conditions`]: when, where and on which commit the benchmarks ran.
 
 use std::{
-    collections::BTreeSet,
+    collections::{BTreeMap, BTreeSet},
     fs,
     hash::{BuildHasher, BuildHasherDefault, DefaultHasher},
-    path::Path,
+    path::{Path, PathBuf},
     time::SystemTime,
 };
 
@@ -33,6 +33,8 @@ pub(super) struct Conditions {
     changes: u64,
     machine: String,
     notes: BTreeSet<String>,
+    /// The benchmarks that this run has measured, each with the modification time of its samples.
+    measured: BTreeMap<String, SystemTime>,
 }
 
 impl Conditions {
@@ -45,7 +47,15 @@ impl Conditions {
         let model = cpus.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
         let model = model.map_or(std::env::consts::ARCH, |(_, model)| model);
         let machine = format!("{cores} core{} ({model})", if cores == 1 { "" } else { "s" });
-        Self { is_cluster, started: clock::wall_time(), commit, changes, machine, notes: BTreeSet::new() }
+        Self {
+            is_cluster,
+            started: clock::wall_time(),
+            commit,
+            changes,
+            machine,
+            notes: BTreeSet::new(),
+            measured: BTreeMap::new(),
+        }
     }
 
     pub(super) fn load(home: &Path) -> Result<Self> {
@@ -83,11 +93,19 @@ impl Conditions {
         Ok(())
     }
 
-    /// Returns criterion's `sample.json` of a benchmark, unless the file is left over from an earlier run.
+    /// Adds to this run those benchmarks among `ids` whose samples criterion has written after `since`.
+    pub(super) fn add_measured(&mut self, home: &Path, ids: &[String], since: SystemTime) {
+        for id in ids {
+            if let Some(modified) = modified(home, id).filter(|modified| *modified >= since) {
+                self.measured.insert(id.clone(), modified);
+            }
+        }
+    }
+
+    /// Returns criterion's `sample.json` of a benchmark, unless an earlier run or a later `cargo bench` wrote it.
     pub(super) fn samples(&self, home: &Path, id: &str) -> Option<Vec<u8>> {
-        let path = home.join(id).join("new/sample.json");
-        let is_fresh = fs::metadata(&path).ok()?.modified().ok()? >= self.started;
-        fs::read(path).ok().filter(|_| is_fresh)
+        let is_own = modified(home, id)? == *self.measured.get(id)?;
+        fs::read(samples_file(home, id)).ok().filter(|_| is_own)
     }
 
     pub(super) fn is_note(line: &str) -> bool {
@@ -125,6 +143,14 @@ impl Conditions {
     }
 }
 
+fn samples_file(home: &Path, id: &str) -> PathBuf {
+    home.join(id).join("new/sample.json")
+}
+
+fn modified(home: &Path, id: &str) -> Option<SystemTime> {
+    fs::metadata(samples_file(home, id)).ok()?.modified().ok()
+}
+
 /// Returns the output of a git command, or `None` if it fails.
 fn git(arguments: &[&str]) -> Option<String> {
     let output = Run::new("git").args(arguments).into_quiet_command().output().ok()?;
@@ -138,19 +164,28 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_resumed_run_keeps_its_own_samples_but_not_those_of_an_earlier_run() {
+    fn a_resumed_run_keeps_only_the_samples_that_it_has_measured() {
         let home = tempfile::tempdir().unwrap();
-        let conditions = Conditions::now(false);
+        let write = |id, seconds| {
+            let path = samples_file(home.path(), id);
+            fs::create_dir_all(path.parent().unwrap()).unwrap();
+            let modified = SystemTime::UNIX_EPOCH + Duration::from_secs(seconds);
+            fs::File::create(path).unwrap().set_modified(modified).unwrap();
+        };
+        let ids = ["earlier", "own", "overwritten", "later", "missing"].map(str::to_owned);
+        write("earlier", 1);
+        write("own", 3);
+        write("overwritten", 3);
+        let mut conditions = Conditions::now(false);
+        conditions.add_measured(home.path(), &ids, SystemTime::UNIX_EPOCH + Duration::from_secs(2));
         conditions.save(home.path()).unwrap();
-        let second = Duration::from_secs(1);
-        for (id, modified) in [("old", conditions.started - second), ("own", conditions.started + second)] {
-            fs::create_dir_all(home.path().join(id).join("new")).unwrap();
-            let file = fs::File::create(home.path().join(id).join("new/sample.json")).unwrap();
-            file.set_modified(modified).unwrap();
-        }
+        write("overwritten", 4);
+        write("later", 4);
         let resumed = Conditions::load(home.path()).unwrap();
-        let found = ["old", "own", "missing"].map(|id| resumed.samples(home.path(), id).is_some());
-        assert_eq!(found, [false, true, false]);
+        assert_eq!(
+            Vec::from_iter(ids.iter().filter(|id| resumed.samples(home.path(), id).is_some())),
+            ["own"]
+        );
     }
 
     #[test]

@@ -15,7 +15,7 @@ const TERMS: [(&[&str], &str); 3] = [
     ),
     (
         &["baseline"],
-        "\"Plain writes\" create and delete a record without an election, which is roughly the backend's limit.",
+        "\"Plain writes\" are similar writes without an election (on Raft, bare appends to three logs), which is roughly the backend's limit.",
     ),
 ];
 
