@@ -9,7 +9,7 @@ use std::time::Duration;
 
 use bench::comparison::{self, Kind, Scenario, block_on};
 use bench::failover::{Failovers, Fault, Supervisor};
-use bench::library::Library;
+use bench::other_libraries::Library;
 use criterion::{Criterion, SamplingMode, criterion_group, criterion_main};
 
 const GROUPS: [(&str, Scenario, Fault); 9] = [

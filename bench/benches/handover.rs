@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use bench::comparison::{self, Kind, Scenario, block_on};
 use bench::handover::Handovers;
-use bench::library::Library;
+use bench::other_libraries::Library;
 use criterion::{Criterion, SamplingMode, criterion_group, criterion_main};
 
 fn handover(criterion: &mut Criterion) {

@@ -16,7 +16,7 @@ use tokio::runtime::Runtime;
 
 use crate::{
     environment::{Environment, Setting, backend_of, settings},
-    library::Library,
+    other_libraries::Library,
     throughput::campaign_and_resign,
 };
 

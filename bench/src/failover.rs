@@ -14,7 +14,7 @@ use testkit::Backend;
 use crate::{
     comparison::Kind,
     environment::{Environment, phase},
-    library::{Library, LibraryCandidates, hashicorp},
+    other_libraries::{Library, LibraryCandidates, hashicorp},
 };
 use candidates::Candidates;
 use supervised::Supervised;

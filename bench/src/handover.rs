@@ -13,7 +13,7 @@ use crate::{
     clock,
     comparison::Kind,
     environment::{Environment, phase},
-    library::{Library, LibraryCandidates, Workload},
+    other_libraries::{Library, LibraryCandidates, Workload},
 };
 
 /// The minimum time for which a candidate waits in the queue before a handover.

@@ -14,7 +14,7 @@ pub mod failover;
 pub mod footprint;
 pub mod handover;
 pub mod idle;
-pub mod library;
+pub mod other_libraries;
 #[cfg(feature = "footprint")]
 pub mod soak;
 pub mod throughput;

@@ -6,7 +6,9 @@ use anyhow::Result;
 use election::{Candidate, Coordinator};
 use tokio::task::JoinSet;
 
-use crate::{PREFIX, baseline::Raw, clock, comparison::Kind, environment::Environment, library::Workload};
+use crate::{
+    PREFIX, baseline::Raw, clock, comparison::Kind, environment::Environment, other_libraries::Workload,
+};
 
 /// A client whose candidates repeatedly win and resign their elections.
 pub struct Rounds(Client);

@@ -3,10 +3,10 @@
 
 mod catalogue;
 mod charts;
-mod conditions;
+mod markdown;
 mod publish;
 mod results;
-mod text;
+mod run_metadata;
 
 use std::{
     env, fs,
@@ -24,9 +24,9 @@ use crate::{
     machine::{self, Provided, needs},
     run::{self, Run},
 };
-use conditions::Conditions;
 pub(crate) use publish::check;
 use results::Results;
+use run_metadata::RunMetadata;
 
 /// The backends, as the features of `bench` and the URL schemes name them. The first three are the default.
 const BACKENDS: [&str; 8] = ["etcd", "zk", "raft", "paxos", "postgres", "kubernetes", "redis", "s3"];
@@ -146,10 +146,10 @@ pub(crate) fn run(arguments: &CompareArguments) -> Result<()> {
     let directory = if arguments.url.is_some() { "criterion-cluster" } else { "criterion" };
     let home =
         env::var_os("CRITERION_HOME").map_or(Ok(run::target_dir().join(directory)), std::path::absolute)?;
-    let mut conditions =
-        if arguments.resume { Conditions::load(&home)? } else { Conditions::now(arguments.url.is_some()) };
+    let mut metadata =
+        if arguments.resume { RunMetadata::load(&home)? } else { RunMetadata::now(arguments.url.is_some()) };
     if arguments.update_docs {
-        conditions.ensure_publishable()?;
+        metadata.ensure_publishable()?;
     }
 
     let provided = arguments.install(&features)?;
@@ -171,24 +171,24 @@ pub(crate) fn run(arguments: &CompareArguments) -> Result<()> {
     }
 
     let ids = list(criterion())?;
-    let missing = Vec::from_iter(ids.iter().filter(|id| conditions.samples(&home, id).is_none()).cloned());
+    let missing = Vec::from_iter(ids.iter().filter(|id| metadata.samples(&home, id).is_none()).cloned());
     let mut outcome = Ok(());
     if !missing.is_empty() {
         let filter = arguments.resume.then(|| format!("^({})$", missing.join("|")));
         if arguments.resume {
-            conditions.ensure_unchanged()?;
+            metadata.ensure_unchanged()?;
         }
-        outcome = measure(criterion().args(filter), &missing, &mut conditions, &home);
+        outcome = measure(criterion().args(filter), &missing, &mut metadata, &home);
     }
 
     let mut results = Results::default();
     for id in &ids {
-        if let Some(json) = conditions.samples(&home, id) {
+        if let Some(json) = metadata.samples(&home, id) {
             results.add(id, &json).with_context(|| format!("cannot read criterion's samples of {id}"))?;
         }
     }
     if !results.is_empty() {
-        let mut description = conditions.describe();
+        let mut description = metadata.describe();
         if results.len() < ids.len() {
             let missing = ids.len() - results.len();
             description =
@@ -196,7 +196,7 @@ pub(crate) fn run(arguments: &CompareArguments) -> Result<()> {
         }
         let page = home.join("comparison.html");
         fs::write(&page, charts::page(&results, &description)?)?;
-        println!("\n{}\n{description}\n\nCharts: {}", text::all(&results), page.display());
+        println!("\n{}\n{description}\n\nCharts: {}", markdown::all(&results), page.display());
     }
     if outcome.is_err() && arguments.url.is_none() && arguments.criterion.is_empty() {
         println!("\nTo measure only what is missing, repeat the command with `--resume`.");
@@ -204,7 +204,7 @@ pub(crate) fn run(arguments: &CompareArguments) -> Result<()> {
     outcome?;
     ensure!(results.len() == ids.len(), "only {} of {} benchmarks have a result", results.len(), ids.len());
     if arguments.update_docs {
-        publish::update(&results, &conditions.describe())?;
+        publish::update(&results, &metadata.describe())?;
     }
     Ok(())
 }
@@ -226,8 +226,8 @@ fn list(criterion: Run) -> Result<Vec<String>> {
 }
 
 /// Runs the benchmarks, and replaces criterion's status lines with a progress bar.
-fn measure(criterion: Run, ids: &[String], conditions: &mut Conditions, home: &Path) -> Result<()> {
-    conditions.save(home)?;
+fn measure(criterion: Run, ids: &[String], metadata: &mut RunMetadata, home: &Path) -> Result<()> {
+    metadata.save(home)?;
     let since = clock::wall_time();
     let stopwatch = Stopwatch::start();
     let (output, writer) = io::pipe()?;
@@ -239,16 +239,16 @@ fn measure(criterion: Run, ids: &[String], conditions: &mut Conditions, home: &P
         let line = line?;
         if let Some(status) = line.strip_prefix("Benchmarking ") {
             if let Some(done) = ids.iter().position(|id| id == status) {
-                conditions.add_measured(home, ids, since);
-                conditions.save(home)?;
+                metadata.add_measured(home, ids, since);
+                metadata.save(home)?;
                 bar.set_position(done as u64);
                 bar.suspend(|| println!("\n[{}/{}] {status}", done + 1, ids.len()));
             }
             let estimate = status.find("Collecting").or(status.find("Analyzing"));
             bar.set_message(estimate.map_or("Starting and warming up", |at| &status[at..]).to_owned());
-        } else if Conditions::is_note(&line) {
-            if conditions.add_note(&line) {
-                conditions.save(home)?;
+        } else if RunMetadata::is_note(&line) {
+            if metadata.add_note(&line) {
+                metadata.save(home)?;
                 bar.suspend(|| println!("{line}"));
             }
         } else if !line.is_empty()
@@ -259,8 +259,8 @@ fn measure(criterion: Run, ids: &[String], conditions: &mut Conditions, home: &P
     }
     bar.finish_and_clear();
     let status = child.wait()?;
-    conditions.add_measured(home, ids, since);
-    conditions.save(home)?;
+    metadata.add_measured(home, ids, since);
+    metadata.save(home)?;
     ensure!(status.success(), "a benchmark failed; the cause is above");
     let took = Duration::from_secs(stopwatch.elapsed().as_secs());
     println!("\nThe benchmarks took {}.", humantime::format_duration(took));

@@ -5,15 +5,15 @@ use minijinja::{AutoEscape, Environment, UndefinedBehavior, Value, context};
 
 use super::{
     catalogue::{self, MAIN, Role, Row, SECTIONS, Unit},
+    markdown,
     results::{Figure, RULE, Results},
-    text,
 };
 
 /// A bar runs off the scale if it is this many times longer than the row's typical bar. Otherwise one slow
 /// backend would make all other bars invisible.
 const OFF_SCALE: f64 = 20.0;
 
-pub(super) fn page(results: &Results, conditions: &str) -> Result<String> {
+pub(super) fn page(results: &Results, metadata: &str) -> Result<String> {
     let section = |(heading, rows): (&str, &[Row])| {
         let charts = rows.iter().filter_map(|row| chart(results, row, &results.of(row)));
         context! { heading, charts => Vec::from_iter(charts) }
@@ -22,10 +22,10 @@ pub(super) fn page(results: &Results, conditions: &str) -> Result<String> {
     let verdicts = Vec::from_iter(catalogue::rows().filter_map(|row| {
         Some(context! { id => row.id, title => row.title, verdict => results.verdict(row)? })
     }));
-    let terms = text::terms(results);
+    let terms = markdown::terms(results);
     render(
         include_str!("page.html"),
-        context! { sections, verdicts, terms, conditions, rule => RULE, advice => text::ADVICE },
+        context! { sections, verdicts, terms, metadata, rule => RULE, advice => markdown::ADVICE },
     )
 }
 

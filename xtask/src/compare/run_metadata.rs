@@ -1,4 +1,4 @@
-//! [`Conditions`]: when, where and on which commit the benchmarks ran.
+//! [`RunMetadata`]: when, where and on which commit the benchmarks ran, and which of them have finished.
 
 use std::{
     collections::{BTreeMap, BTreeSet},
@@ -13,7 +13,7 @@ use serde::{Deserialize, Serialize};
 
 use crate::{clock, run::Run};
 
-/// The file in criterion's directory from which `--resume` reads the conditions.
+/// The file in criterion's directory from which `--resume` reads the metadata.
 const FILE: &str = "comparison.json";
 
 /// The prefixes of the lines in which the benchmarks describe what they run on.
@@ -23,7 +23,7 @@ const DEFAULT_TTL: &str = "Default TTL: ";
 const REMAINS: &str = "Remains after the run: ";
 
 #[derive(Serialize, Deserialize)]
-pub(super) struct Conditions {
+pub(super) struct RunMetadata {
     /// Whether the servers are the user's own cluster.
     pub(super) is_cluster: bool,
     started: SystemTime,
@@ -37,7 +37,7 @@ pub(super) struct Conditions {
     measured: BTreeMap<String, SystemTime>,
 }
 
-impl Conditions {
+impl RunMetadata {
     pub(super) fn now(is_cluster: bool) -> Self {
         let commit = git(&["describe", "--always", "--dirty", "--abbrev=8", "--exclude=*"]);
         let changes = BuildHasherDefault::<DefaultHasher>::new().hash_one(git(&["diff", "HEAD"]));
@@ -176,12 +176,12 @@ mod tests {
         write("earlier", 1);
         write("own", 3);
         write("overwritten", 3);
-        let mut conditions = Conditions::now(false);
-        conditions.add_measured(home.path(), &ids, SystemTime::UNIX_EPOCH + Duration::from_secs(2));
-        conditions.save(home.path()).unwrap();
+        let mut metadata = RunMetadata::now(false);
+        metadata.add_measured(home.path(), &ids, SystemTime::UNIX_EPOCH + Duration::from_secs(2));
+        metadata.save(home.path()).unwrap();
         write("overwritten", 4);
         write("later", 4);
-        let resumed = Conditions::load(home.path()).unwrap();
+        let resumed = RunMetadata::load(home.path()).unwrap();
         assert_eq!(
             Vec::from_iter(ids.iter().filter(|id| resumed.samples(home.path(), id).is_some())),
             ["own"]
@@ -190,9 +190,9 @@ mod tests {
 
     #[test]
     fn results_of_other_code_are_neither_resumed_nor_published() {
-        let conditions = Conditions { commit: Some("01234567-dirty".into()), ..Conditions::now(false) };
-        assert!(conditions.ensure_unchanged().is_err());
-        assert!(conditions.ensure_publishable().is_err());
-        assert!(Conditions { changes: 1, ..Conditions::now(false) }.ensure_unchanged().is_err());
+        let metadata = RunMetadata { commit: Some("01234567-dirty".into()), ..RunMetadata::now(false) };
+        assert!(metadata.ensure_unchanged().is_err());
+        assert!(metadata.ensure_publishable().is_err());
+        assert!(RunMetadata { changes: 1, ..RunMetadata::now(false) }.ensure_unchanged().is_err());
     }
 }
