@@ -174,11 +174,12 @@ pub(crate) fn run(arguments: &CompareArguments) -> Result<()> {
     let missing = Vec::from_iter(ids.iter().filter(|id| metadata.samples(&home, id).is_none()).cloned());
     let mut outcome = Ok(());
     if !missing.is_empty() {
-        let filter = arguments.resume.then(|| format!("^({})$", missing.join("|")));
+        let mut criterion = criterion();
         if arguments.resume {
             metadata.ensure_unchanged()?;
+            criterion = criterion.args([format!("^({})$", missing.join("|"))]);
         }
-        outcome = measure(criterion().args(filter), &missing, &mut metadata, &home);
+        outcome = measure(criterion, &missing, &mut metadata, &home);
     }
 
     let mut results = Results::default();
