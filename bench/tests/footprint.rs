@@ -71,14 +71,14 @@ async fn hold(coordinator: &Coordinator, elections: usize) {
     tokio::time::sleep(Duration::from_secs(1)).await;
 }
 
-#[test]
-fn etcd_frees_the_memory_of_resigned_elections() {
-    if !is_available(Backend::Etcd) {
+/// Does not apply to ZooKeeper, whose client keeps its watch tables at their peak size.
+fn check_after_a_peak(backend: Backend) {
+    if !is_available(backend) {
         return;
     }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     Runtime::new().unwrap().block_on(async {
-        let setting = Setting::new(Backend::Etcd, 1).with_long_ttl();
+        let setting = Setting::new(backend, 1).with_long_ttl();
         let environment = Environment::start(setting, env!("CARGO_BIN_EXE_driver").as_ref()).await.unwrap();
         let coordinator = environment.local().await.unwrap();
         hold(&coordinator, 500).await;
@@ -88,6 +88,16 @@ fn etcd_frees_the_memory_of_resigned_elections() {
         // Keeping the watches in a hash map, which never shrinks, would alone cost 170 bytes per election.
         assert!(kept < 100, "{kept} B for each election that was held");
     });
+}
+
+#[test]
+fn etcd_frees_the_memory_of_resigned_elections() {
+    check_after_a_peak(Backend::Etcd);
+}
+
+#[test]
+fn postgres_frees_the_memory_of_resigned_elections() {
+    check_after_a_peak(Backend::Postgres);
 }
 
 #[test]
