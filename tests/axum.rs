@@ -17,6 +17,7 @@ use election::axum::{LeaderLayer, NotLeader};
 use election::memory::Service;
 use election::shards::ShardGroup;
 use election::{Candidate, Coordinator, Leadership, LeadershipGuard, memory};
+use election_conformance::assert_safe;
 use futures::{StreamExt, stream};
 use reqwest::{Client, Response, StatusCode, redirect};
 use tokio::io::{AsyncReadExt, AsyncWriteExt};
@@ -360,7 +361,10 @@ async fn clients_that_stop_sending_or_reading_do_not_hold_up_a_handover() {
     let _slow = request_in_flight(&leader).await;
     leader.shutdown.send(()).unwrap();
     timeout(TIMEOUT, until_it_leads(&other)).await.unwrap();
-    assert!(leader.requests.dropped.load(Ordering::SeqCst), "it has resigned in the middle of a request");
+    assert_safe!(
+        leader.requests.dropped.load(Ordering::SeqCst),
+        "it has resigned in the middle of a request"
+    );
     assert!(rest(sender).await.contains("partly processed"));
 }
 

@@ -3,6 +3,17 @@
 //!
 //! This file has a single test, because the installed provider is global to the process.
 
+#![cfg(any(
+    feature = "postgres",
+    feature = "kubernetes",
+    feature = "etcd",
+    feature = "zk-tls-aws-lc-rs",
+    feature = "raft",
+    feature = "paxos",
+    feature = "redis",
+    feature = "s3"
+))]
+
 use std::fs;
 use std::sync::atomic::{AtomicBool, Ordering};
 

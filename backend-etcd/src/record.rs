@@ -199,6 +199,7 @@ impl Record {
 mod tests {
     use std::time::Duration;
 
+    use election_conformance::assert_lost;
     use election_core::memory::Service;
     use election_core::{Candidate, Leadership};
 
@@ -254,7 +255,7 @@ mod tests {
         record.set_leader(leadership.handle());
         assert!(leadership.check().is_ok());
         record.mark_gone();
-        assert_eq!(leadership.check(), Err(election_core::Loss::Deposed));
+        assert_lost(leadership.check(), election_core::Loss::Deposed);
     }
 
     #[tokio::test]
@@ -264,6 +265,6 @@ mod tests {
         record.gone().await;
         let leadership = leadership().await;
         record.set_leader(leadership.handle());
-        assert_eq!(leadership.check(), Err(election_core::Loss::Deposed));
+        assert_lost(leadership.check(), election_core::Loss::Deposed);
     }
 }

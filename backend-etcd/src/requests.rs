@@ -492,7 +492,7 @@ mod tests {
     use std::sync::Once;
 
     use testkit::etcd::{Etcd, EtcdOptions};
-    use testkit::need::{self, Tool};
+
     use tokio::runtime::Handle;
     use tokio::task::block_in_place;
 
@@ -500,9 +500,6 @@ mod tests {
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_scan_starts_again_after_a_compaction_between_two_pages() -> anyhow::Result<()> {
-        if !need::has(Tool::Etcd) {
-            return Ok(());
-        }
         let etcd = Etcd::start(EtcdOptions::new().fast()).await?;
         let admin = etcd.admin().await?;
         admin.put("/a", b"").await?;

@@ -535,16 +535,13 @@ impl Servers {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use testkit::etcd::{Etcd, EtcdOptions};
-    use testkit::need::{self, Tool};
+
     use testkit::proxy::{Direction, Proxy};
 
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_slow_server_with_two_addresses_is_one_cluster() {
-        if !need::has(Tool::Etcd) {
-            return;
-        }
         let etcd = Etcd::start(EtcdOptions::new().fast()).await.unwrap();
         let server = &etcd.endpoints()[0];
         let proxies = [Proxy::to(server).await.unwrap(), Proxy::to(server).await.unwrap()];

@@ -623,14 +623,11 @@ mod tests {
     use etcd_client::{Client, ConnectOptions, Permission};
     use std::sync::atomic::AtomicUsize;
     use testkit::etcd::{Etcd, EtcdOptions};
-    use testkit::need::{self, Tool};
+
     use testkit::proxy::Proxy;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_stream_that_keeps_breaking_is_reopened_with_backoff() {
-        if !need::has(Tool::Etcd) {
-            return;
-        }
         let etcd = Etcd::single().await.unwrap();
         let config = format!("etcd://{}", etcd.endpoints()[0]).parse().unwrap();
         let watches = Watches::start(Servers::new(&config).await.unwrap(), Duration::from_secs(1));
@@ -652,9 +649,6 @@ mod tests {
     /// etcd 3.4 returns the same error for a missing permission and for a stale token.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_watch_that_was_denied_twice_is_retried() {
-        if !need::has(Tool::Etcd) {
-            return;
-        }
         // Each denial is followed by a login. Make logins slow, so that the permission is granted in time.
         let etcd = Etcd::start(EtcdOptions::new().flag("--bcrypt-cost=11")).await.unwrap();
         let admin = etcd.admin().await.unwrap();
@@ -685,9 +679,6 @@ mod tests {
     /// record's create revision took longer than the heartbeat timeout, so the stream broke again and again.
     #[tokio::test(flavor = "multi_thread")]
     async fn an_interrupted_watch_does_not_replay_history() {
-        if !need::has(Tool::Etcd) {
-            return;
-        }
         let etcd = Etcd::single().await.unwrap();
         let admin = etcd.admin().await.unwrap();
         let proxy = Proxy::to(&etcd.endpoints()[0]).await.unwrap();

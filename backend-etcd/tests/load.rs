@@ -13,7 +13,6 @@ use election_core::{ElectorExt, LeadershipHandle};
 use futures::StreamExt;
 use futures::stream;
 use testkit::etcd::{Etcd, EtcdOptions};
-use testkit::need::{self, Tool};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
@@ -24,7 +23,7 @@ use crate::support::{candidate, connect, event_where, records, renewed, requests
 async fn a_thousand_elections_on_one_session() -> Result<()> {
     /// One grant, eight transactions of up to 128 records, and one revocation.
     const REQUESTS_PER_RENEWAL: f64 = 1.0 + 8.0 + 1.0;
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=20s&timeout=15s").await?;
     let start = Instant::now();
     let campaigns = (0..1000).map(|election| {
@@ -60,9 +59,6 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewals_adapt_to_a_low_max_txn_ops() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
     let etcd = Etcd::start(EtcdOptions::new().flag("--max-txn-ops=5")).await?;
     let coordinator = connect(&etcd, "ttl=5s").await?;
     let mut held = Vec::new();
@@ -79,7 +75,7 @@ async fn renewals_adapt_to_a_low_max_txn_ops() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_campaigns_at_once() -> Result<()> {
     const ELECTIONS: usize = 3_000;
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let (sender, mut receiver) = mpsc::unbounded_channel();
     let mut leaders = JoinSet::new();

@@ -10,12 +10,11 @@ use election_etcd::Config;
 use futures::future::try_join_all;
 use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::log;
-use testkit::need::{self, Tool};
 
-/// Starts servers, and records the log. Returns `None` if etcd is not installed.
-async fn start_with(options: EtcdOptions) -> Result<Option<Etcd>> {
+/// Starts servers, and records the log.
+async fn start_with(options: EtcdOptions) -> Result<Etcd> {
     log::record();
-    Ok(if need::has(Tool::Etcd) { Some(Etcd::start(options).await?) } else { None })
+    Etcd::start(options).await
 }
 
 async fn connect(etcd: &Etcd, parameters: &str) -> Result<Coordinator> {
@@ -25,7 +24,7 @@ async fn connect(etcd: &Etcd, parameters: &str) -> Result<Coordinator> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_waiting_candidate_logs_its_predecessor() -> Result<()> {
-    let Some(etcd) = start_with(EtcdOptions::new()).await? else { return Ok(()) };
+    let etcd = start_with(EtcdOptions::new()).await?;
     let coordinator = connect(&etcd, "ttl=60s").await?;
     let elector = coordinator.elector("visible")?;
     let leadership = elector.campaign(Candidate::new("the-first")?).await?;
@@ -38,7 +37,7 @@ async fn a_waiting_candidate_logs_its_predecessor() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ttl_raised_by_the_server_is_logged() -> Result<()> {
-    let Some(etcd) = start_with(EtcdOptions::new()).await? else { return Ok(()) };
+    let etcd = start_with(EtcdOptions::new()).await?;
     let _coordinator = connect(&etcd, "ttl=1s").await?;
     let granted = format!("granted={:?}", etcd.options().minimum_ttl());
     log::line(&["WARN", "raised the TTL", "wanted=1s", &granted]).await?;
@@ -47,7 +46,7 @@ async fn a_ttl_raised_by_the_server_is_logged() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_login_while_authentication_is_off_is_logged() -> Result<()> {
-    let Some(etcd) = start_with(EtcdOptions::new()).await? else { return Ok(()) };
+    let etcd = start_with(EtcdOptions::new()).await?;
     let _coordinator = connect(&etcd, "user=worker&password=s3cret").await?;
     log::line(&["WARN", "authentication is off", "worker"]).await?;
     Ok(())
@@ -55,7 +54,7 @@ async fn a_login_while_authentication_is_off_is_logged() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_foreign_key_is_logged() -> Result<()> {
-    let Some(etcd) = start_with(EtcdOptions::new()).await? else { return Ok(()) };
+    let etcd = start_with(EtcdOptions::new()).await?;
     etcd.admin().await?.put("/election/configured/config", b"x").await?;
     let coordinator = connect(&etcd, "ttl=60s").await?;
     let _leadership = coordinator.elector("configured")?.campaign(Candidate::new("w-1")?).await?;
@@ -68,7 +67,7 @@ async fn a_foreign_key_is_logged() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_compaction_is_reported_before_the_database_is_full() -> Result<()> {
     let options = EtcdOptions::new().flag("--quota-backend-bytes=33554432");
-    let Some(etcd) = start_with(options).await? else { return Ok(()) };
+    let etcd = start_with(options).await?;
     etcd.admin().await?.add_user("app", "secret", "/election/billing/").await?;
     etcd.admin().await?.enable_auth("secret").await?;
     let admin = etcd.admin_as("root", "secret").await?;
@@ -98,7 +97,7 @@ async fn missing_compaction_is_reported_before_the_database_is_full() -> Result<
 #[test]
 fn work_that_blocks_is_logged_but_a_synchronous_program_is_not() -> Result<()> {
     let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build()?;
-    let Some(etcd) = runtime.block_on(start_with(EtcdOptions::new()))? else { return Ok(()) };
+    let etcd = runtime.block_on(start_with(EtcdOptions::new()))?;
     let coordinator = runtime.block_on(connect(&etcd, "ttl=60s"))?;
     let elector = coordinator.elector("blocking")?;
     let warning = ["WARN", "the runtime was busy for"];

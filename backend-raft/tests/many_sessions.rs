@@ -43,7 +43,7 @@ async fn no_session_of_many_clients_lapses() {
         cluster.authority().client("many", "election").query()
     );
     let mut command = Command::new(std::env::current_exe().unwrap());
-    command.args(["--exact", "a_process_of_clients", "--nocapture", "--test-threads", "1"]);
+    command.args(["--exact", "a_process_of_clients", "--ignored", "--nocapture", "--test-threads", "1"]);
     command.env("ELECTION_URL", &url).env("ELECTION_SHARE", share.to_string());
     let mut children: Vec<_> = (0..PROCESSES).map(|_| LineProcess::start(&command).unwrap()).collect();
     for child in &mut children {
@@ -71,10 +71,10 @@ async fn line(child: &mut LineProcess, prefix: &str) -> String {
     child.find(5 * PATIENCE, |line| Ok(line.strip_prefix(prefix).map(str::to_owned))).await.unwrap()
 }
 
-/// The entry point of the client processes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "the entry point of a child process"]
 async fn a_process_of_clients() {
-    let Ok(url) = std::env::var("ELECTION_URL") else { return };
+    let url = std::env::var("ELECTION_URL").unwrap();
     let share = env_or("ELECTION_SHARE", 0);
     let begun = Instant::now();
     let open = |i: usize| {

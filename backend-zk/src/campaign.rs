@@ -564,7 +564,7 @@ async fn watch_own(
 mod tests {
     use anyhow::Context;
     use election_core::backend::leader_record;
-    use testkit::need::{self, Tool};
+
     use testkit::zk::Zk;
 
     use super::*;
@@ -573,9 +573,6 @@ mod tests {
     /// before it.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_resignation_waits_for_a_request_permit() -> anyhow::Result<()> {
-        if !need::has(Tool::ZooKeeper) {
-            return Ok(());
-        }
         let server = Zk::single().await?;
         let coordinator = election_core::Coordinator::connect(
             format!("zk://{}?ttl=40s", server.authority()).parse::<Config>()?,

@@ -246,16 +246,13 @@ mod tests {
     use anyhow::Context;
     use election_core::Candidate;
     use election_core::backend::leader_record;
-    use testkit::need::{self, Tool};
+
     use testkit::zk::Zk;
 
     use super::*;
 
     #[tokio::test(flavor = "multi_thread")]
     async fn a_late_duplicate_of_a_save_or_a_removal_changes_nothing() -> anyhow::Result<()> {
-        if !need::has(Tool::ZooKeeper) {
-            return Ok(());
-        }
         let server = Zk::single().await?;
         let coordinator = election_core::Coordinator::connect(
             format!("zk://{}?ttl=40s", server.authority()).parse::<crate::Config>()?,
@@ -286,7 +283,10 @@ mod tests {
         assert!(!node.remove("/election/e", &first_seen).await?);
         leadership.save_checkpoint("fourth").await?;
         leadership.resign().await?;
-        assert!(!node.remove("/election/e", &first_seen).await?);
+        assert!(
+            !node.remove("/election/e", &first_seen).await?,
+            "SAFETY BROKEN: a late removal deleted a newer save"
+        );
         assert_eq!(
             coordinator.checkpoint("e").await?.value,
             "fourth",

@@ -120,7 +120,7 @@ mod tests {
     use std::time::Duration;
 
     use futures::future::try_join_all;
-    use testkit::need::{self, Tool};
+
     use testkit::proxy::Proxy;
     use testkit::zk::Zk;
 
@@ -136,9 +136,6 @@ mod tests {
     /// The receiver uses a chroot, and different credentials from the sender.
     #[tokio::test(flavor = "multi_thread")]
     async fn a_burst_of_requests_to_one_session_arrives_and_leaves_nothing() -> anyhow::Result<()> {
-        if !need::has(Tool::ZooKeeper) {
-            return Ok(());
-        }
         let server = Zk::single().await?;
         let admin = server.admin_as("bob", "secret").await?;
         admin.create("/chroot/election/.sessions", b"").await?;

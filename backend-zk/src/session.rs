@@ -471,7 +471,7 @@ mod tests {
     use anyhow::Context;
     use election_core::Candidate;
     use election_core::backend::leader_record;
-    use testkit::need::{self, Tool};
+
     use testkit::proxy::Proxy;
     use testkit::zk::Zk;
 
@@ -480,9 +480,6 @@ mod tests {
     /// A stale record is what remains when the servers lose a deletion.
     #[tokio::test(flavor = "multi_thread")]
     async fn stale_records_are_removed_and_registered_ones_stay() -> anyhow::Result<()> {
-        if !need::has(Tool::ZooKeeper) {
-            return Ok(());
-        }
         let server = Zk::single().await?;
         let client = zk::Client::connect(&server.authority()).await?;
         let now = BootClock.now();
@@ -514,9 +511,6 @@ mod tests {
     /// A deletion can be lost when the ensemble's leader changes, which causes a reconnect.
     #[tokio::test(flavor = "multi_thread")]
     async fn stale_records_are_removed_after_a_reconnect() -> anyhow::Result<()> {
-        if !need::has(Tool::ZooKeeper) {
-            return Ok(());
-        }
         let server = Zk::single().await?;
         let proxy = Proxy::to(&server.endpoints()[0]).await?;
         let coordinator = election_core::Coordinator::connect(

@@ -37,8 +37,9 @@ async fn depose(admin: &ZkAdmin, leaders: &[Leadership], election: &str) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: generates heavy load"]
 async fn a_thousand_elections_share_one_session_and_its_renewals() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 20_000).await;
     let began = Instant::now();
     let names: Vec<_> = (0..1000).map(|i| format!("many-{i}")).collect();
@@ -71,7 +72,7 @@ async fn a_thousand_elections_share_one_session_and_its_renewals() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_is_one_request_and_a_resign_is_another() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "cycle");
     campaign(&elector, "warm-up").await.resign().await.unwrap();
@@ -95,7 +96,7 @@ async fn a_campaign_is_one_request_and_a_resign_is_another() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_save_is_one_request() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 20_000).await;
     let leader = campaign(&elector(&coordinator, "saved"), "a").await;
     leader.save_checkpoint("warm-up").await.unwrap();
@@ -111,7 +112,7 @@ async fn a_save_is_one_request() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_in_a_queue_costs_two_requests_however_long_it_is() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 20_000).await;
     let admin = zk.admin().await.unwrap();
     let elector = elector(&coordinator, "queue");
@@ -138,7 +139,7 @@ async fn a_handover_in_a_queue_costs_two_requests_however_long_it_is() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_handover_to_the_only_waiter_is_one_request() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 20_000).await;
     let admin = zk.admin().await.unwrap();
     let mut pairs = Vec::new();
@@ -163,8 +164,9 @@ async fn a_handover_to_the_only_waiter_is_one_request() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: generates heavy load"]
 async fn a_hundred_observers_cost_one_request_per_change() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 20_000).await;
     let observing = connect(&zk.authority(), 20_000).await;
     let watched = elector(&observing, "watched");
@@ -193,8 +195,9 @@ async fn a_hundred_observers_cost_one_request_per_change() {
 /// After a reconnect, zookeeper-client restores its watches in frames of 128 KiB, and fails if they need more
 /// than one frame.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: generates heavy load"]
 async fn two_thousand_elections_outlive_a_reset_connection() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let (proxy, coordinator) = proxied(&zk, 12_000).await;
     let names: Vec<_> = (0..2000).map(|i| format!("reset-{i}")).collect();
     let leaders = lead_all(&coordinator, &names, "candidate-with-a-name-of-usual-length").await;
@@ -215,8 +218,9 @@ async fn two_thousand_elections_outlive_a_reset_connection() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: generates heavy load"]
 async fn waiters_beyond_the_watch_budget_are_elected() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     // The session timeout is longer than 400 campaigns take on a busy machine.
     let first = connect(&zk.authority(), 20_000).await;
     let (proxy, second) = proxied(&zk, 20_000).await;
@@ -264,11 +268,12 @@ async fn waiters_beyond_the_watch_budget_are_elected() {
 
 /// All campaigns start at once, and again after an outage that ends the session.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: generates heavy load"]
 async fn thousands_of_concurrent_campaigns_all_win() {
     const ELECTIONS: usize = 4_000;
     /// Winning all elections normally takes seconds, but can take much longer on a busy machine.
     const TIMEOUT: Duration = Duration::from_secs(120);
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 10_000).await;
     let (lead, mut leading) = tokio::sync::watch::channel(0);
     let lead = std::sync::Arc::new(lead);

@@ -21,7 +21,6 @@ use testkit::redis::{Redis, RedisOptions};
 use testkit::{
     Backend, READY_WITHIN,
     etcd::Etcd,
-    need,
     postgres::{Postgres, PostgresOptions},
     until,
     zk::Zk,
@@ -35,7 +34,8 @@ use external::External;
 pub(crate) use external::backend_of;
 use latency::Latency;
 use raft_group::Group;
-pub use setting::{Setting, is_available, settings};
+pub(crate) use setting::is_built;
+pub use setting::{Setting, settings};
 
 /// Returns the `n`-th of a sequence of fractions that are spread evenly over 0..1, even if only a few are
 /// used: the multiples of the golden ratio, modulo 1. They serve to spread faults over a timer's period.
@@ -94,11 +94,7 @@ impl Environment {
                 (etcd.leader().await?, latency.advertise(etcd.endpoints()).await?, Running::Etcd(etcd))
             }
             Backend::Zk => {
-                // The current ZooKeeper release is unpacked from Debian's archive. If it is missing, use the
-                // distribution's older release.
-                let options =
-                    if need::current_zookeeper().is_some() { tuning.zk() } else { tuning.zk().oldest() };
-                let zk = Zk::start(latency.zk(options, setting.servers).await?).await?;
+                let zk = Zk::start(latency.zk(tuning.zk(), setting.servers).await?).await?;
                 (zk.leader().await?, latency.advertise(zk.endpoints()).await?, Running::Zk(zk))
             }
             Backend::Raft | Backend::Paxos => {

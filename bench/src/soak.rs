@@ -8,7 +8,7 @@ use testkit::Backend;
 
 use crate::{
     clock,
-    environment::{CONCURRENCY, Environment, Setting, is_available},
+    environment::{CONCURRENCY, Environment, Setting, is_built},
     footprint::{Load, Rounds, Sessions},
 };
 
@@ -46,7 +46,7 @@ impl Args {
     /// Validates the arguments and returns the setting to run on.
     fn setting(&self) -> Result<Setting> {
         let Self { backend, minutes, servers, elections, waiters, .. } = self;
-        ensure!(is_available(*backend), "cannot use {backend}: its server is missing or its feature is off");
+        ensure!(is_built(*backend), "cannot use {backend}: its feature is off");
         ensure!((0.0..=10_000.0).contains(minutes), "`--minutes` must be 0 to 10000, but is {minutes}");
         ensure!([1, 3].contains(servers), "`--servers` must be 1 or 3, but is {servers}");
         ensure!(*elections > 0, "`--elections` must be at least 1");

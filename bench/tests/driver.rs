@@ -5,20 +5,17 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use bench::driver_process::Driver;
-use bench::environment::{Environment, Setting, is_available};
+use bench::environment::{Environment, Setting};
 use serde_json::Value;
 use testkit::Backend;
 
 /// The TTL of every session.
 const TTL: Duration = Duration::from_secs(4);
 
-/// Starts the backend's servers. Returns `None` if they are not installed (see [`testkit::need`]).
-async fn environment(backend: Backend, servers: usize) -> Option<Environment> {
-    if !is_available(backend) {
-        return None;
-    }
+/// Starts the backend's servers.
+async fn environment(backend: Backend, servers: usize) -> Environment {
     let setting = Setting::new(backend, servers);
-    Some(Environment::start(setting, env!("CARGO_BIN_EXE_driver").as_ref()).await.unwrap())
+    Environment::start(setting, env!("CARGO_BIN_EXE_driver").as_ref()).await.unwrap()
 }
 
 fn start(environment: &Environment, verb: &str, i: usize, more: &[&str]) -> Result<Driver> {
@@ -100,19 +97,16 @@ async fn candidate(environment: &Environment) -> Result<()> {
 async fn observer(environment: &Environment) -> Result<()> {
     let mut observer = start(environment, "observer", 0, &["--observers", "10"])?;
     observer.event("ready").await?;
-    // The in-memory backend cannot be shared with another process.
-    if environment.setting().backend != Backend::Memory {
-        let mut leader = start(environment, "candidate", 0, &[])?;
-        for value in ["first", "second"] {
-            leader.send(&format!("campaign {value}"))?;
-            leader.leads().await?;
-            let notice = observer.event("notice").await?;
-            assert_eq!((notice["val"].as_str(), numbers(&notice, "t")), (Some(value), 10));
-            leader.send("resign")?;
-            leader.event("resigned").await?;
-        }
-        leader.quit().await?;
+    let mut leader = start(environment, "candidate", 0, &[])?;
+    for value in ["first", "second"] {
+        leader.send(&format!("campaign {value}"))?;
+        leader.leads().await?;
+        let notice = observer.event("notice").await?;
+        assert_eq!((notice["val"].as_str(), numbers(&notice, "t")), (Some(value), 10));
+        leader.send("resign")?;
+        leader.event("resigned").await?;
     }
+    leader.quit().await?;
     observer.end().await
 }
 
@@ -164,15 +158,15 @@ macro_rules! verbs {
         mod $module {
             $(#[tokio::test(flavor = "multi_thread")]
             async fn $verb() {
-                if let Some(environment) = super::environment(super::Backend::$backend, 1).await {
-                    super::$verb(&environment).await.unwrap();
-                }
+                let environment = super::environment(super::Backend::$backend, 1).await;
+                super::$verb(&environment).await.unwrap();
             })*
         }
     };
 }
 
-verbs! { memory, Memory: cycle candidate observer herd idle shards }
+// The verb `observer` needs a second process, which cannot share the in-memory backend.
+verbs! { memory, Memory: cycle candidate herd idle shards }
 #[cfg(feature = "etcd")]
 verbs! { etcd, Etcd: cycle candidate observer herd idle shards }
 #[cfg(feature = "zk")]
@@ -195,7 +189,7 @@ verbs! { paxos, Paxos: candidate shards }
 #[cfg(feature = "raft")]
 #[tokio::test(flavor = "multi_thread")]
 async fn a_group_of_drivers() -> Result<()> {
-    let environment = environment(Backend::Raft, 3).await.expect("raft needs no server");
+    let environment = environment(Backend::Raft, 3).await;
     let mut members = (0..3)
         .map(|i| start(&environment, "candidate", i, &["--observers", "2"]))
         .collect::<Result<Vec<_>>>()?;
@@ -226,7 +220,7 @@ async fn a_group_of_drivers() -> Result<()> {
 #[cfg(feature = "raft")]
 #[tokio::test(flavor = "multi_thread")]
 async fn shards_are_lost_before_they_are_taken_after_a_join_and_at_quit() -> Result<()> {
-    let environment = environment(Backend::Raft, 1).await.expect("raft needs no server");
+    let environment = environment(Backend::Raft, 1).await;
     let mut stays = start(&environment, "shards", 0, &["--elections", "4"])?;
     by_shard(&mut stays, "leader", 4).await?;
     // Without a data directory, the second driver is a client of the Raft group instead of a member.

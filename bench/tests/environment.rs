@@ -1,7 +1,7 @@
 //! Tests that the benchmarks' workloads do what their rows claim.
 
 use bench::comparison::Kind;
-use bench::environment::{Environment, Setting, is_available};
+use bench::environment::{Environment, Setting};
 use bench::failover::{Failovers, Fault, Supervisor};
 use bench::idle::{Idle, MANY};
 use bench::throughput::Rounds;
@@ -28,9 +28,6 @@ async fn ends_in_a_failover(environment: &Environment, fault: Fault) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn every_fault_ends_in_a_failover() {
-    if !is_available(Backend::Etcd) {
-        return;
-    }
     let environment = start(Setting { tuning: None, ..Setting::new(Backend::Etcd, 3) }).await;
     let mut faults = vec![Fault::Crash, Fault::Restart, Fault::Pause, Fault::CrashOfMany];
     if cfg!(feature = "elect") {
@@ -46,7 +43,7 @@ async fn every_fault_ends_in_a_failover() {
 /// trips of at least 8 ms.
 #[tokio::test]
 async fn client_links_and_server_links_are_delayed() {
-    for backend in [Backend::Etcd, Backend::Zk, Backend::Raft].into_iter().filter(|it| is_available(*it)) {
+    for backend in [Backend::Etcd, Backend::Zk, Backend::Raft] {
         let setting = Setting { dedicated: true, delayed: true, tuning: None, ..Setting::new(backend, 3) };
         let environment = start(setting).await;
         let mut rounds = Rounds::start(&environment, Kind::Ours).await.unwrap();
@@ -78,9 +75,6 @@ async fn the_idle_cost_grows_with_the_elections_held() {
 #[tokio::test]
 async fn a_campaign_on_redis_takes_two_requests() -> anyhow::Result<()> {
     use testkit::redis::{Redis, RedisOptions};
-    if !is_available(Backend::Redis) {
-        return Ok(());
-    }
     let redis = Redis::start(RedisOptions::new()).await?;
     let config = election::redis::Config::default();
     redis.open(&config.root, config.max_ttl).await?;

@@ -4,7 +4,7 @@
 use std::sync::{Mutex, PoisonError};
 use std::time::Duration;
 
-use bench::environment::{CONCURRENCY, Environment, Setting, is_available};
+use bench::environment::{CONCURRENCY, Environment, Setting};
 use bench::footprint::{Footprint, Load, Rounds, Sessions};
 use election::{Candidate, Coordinator, Leadership};
 use futures::{StreamExt, TryStreamExt, stream};
@@ -19,9 +19,6 @@ static HEAP: PeakAlloc = bench::footprint::HEAP;
 static ALONE: Mutex<()> = Mutex::new(());
 
 fn check(backend: Backend) {
-    if !is_available(backend) {
-        return;
-    }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     Runtime::new().unwrap().block_on(async {
         let setting = Setting::new(backend, 1).with_long_ttl();
@@ -73,9 +70,6 @@ async fn hold(coordinator: &Coordinator, elections: usize) {
 
 /// Does not apply to ZooKeeper, whose client keeps its watch tables at their peak size.
 fn check_after_a_peak(backend: Backend) {
-    if !is_available(backend) {
-        return;
-    }
     let _alone = ALONE.lock().unwrap_or_else(PoisonError::into_inner);
     Runtime::new().unwrap().block_on(async {
         let setting = Setting::new(backend, 1).with_long_ttl();

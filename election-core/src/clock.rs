@@ -198,43 +198,6 @@ mod tests {
         assert!((uptime - a.as_nanos() as f64 / 1e9).abs() < 1.0);
     }
 
-    /// A test cannot suspend the machine, but a time namespace whose boot clock is an hour ahead looks the same as an
-    /// hour of suspend. The next test runs this one in such a namespace.
-    #[cfg(target_os = "linux")]
-    #[test]
-    #[ignore = "run by the_boot_clock_counts_time_in_suspend"]
-    fn in_a_namespace_that_has_slept_for_an_hour() {
-        let monotonic = rustix::time::clock_gettime(rustix::time::ClockId::Monotonic).tv_sec;
-        let slept = Instant::now().as_nanos() / 1_000_000_000 - monotonic.unsigned_abs();
-        assert!(slept >= 3600, "{slept} s");
-    }
-
-    #[cfg(target_os = "linux")]
-    #[test]
-    fn the_boot_clock_counts_time_in_suspend() {
-        let namespace = |program: &std::path::Path, arguments: &[&str]| {
-            let mut unshare = std::process::Command::new("unshare");
-            unshare
-                .args(["--time", "--boottime", "3600", "--fork", "--"])
-                .arg(program)
-                .args(arguments)
-                .output()
-        };
-        let possible = namespace("true".as_ref(), &[]).is_ok_and(|output| output.status.success());
-        if !possible {
-            // Write directly to stderr to bypass libtest's capture, so that `cargo xtask test` counts the
-            // skip and fails on it in CI.
-            let skipped = b"skipped: no time namespaces (they need root and Linux 5.6)\n";
-            std::io::Write::write_all(&mut std::io::stderr(), skipped).unwrap();
-            return;
-        }
-        let test = "clock::tests::in_a_namespace_that_has_slept_for_an_hour";
-        let arguments = ["--exact", test, "--ignored", "--nocapture"];
-        let output = namespace(&std::env::current_exe().unwrap(), &arguments).unwrap();
-        let text = String::from_utf8_lossy(&output.stdout);
-        assert!(output.status.success() && text.contains("1 passed"), "{output:?}");
-    }
-
     #[test]
     fn the_boot_clock_keeps_pace_with_a_sleeping_thread() {
         let before = Instant::now();

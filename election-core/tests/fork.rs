@@ -6,6 +6,7 @@
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::time::Duration;
 
+use election_conformance::assert_lost;
 use election_core::memory::Service;
 use election_core::{Candidate, Coordinator, ErrorKind, Leadership, Loss, Result};
 use fork::{Fork, fork, waitpid};
@@ -22,7 +23,7 @@ async fn win(coordinator: &Coordinator, election: &str) -> Result<Leadership> {
 }
 
 async fn in_child(inherited: &Coordinator, leadership: Leadership) {
-    assert_eq!(leadership.check(), Err(Loss::Forked));
+    assert_lost(leadership.check(), Loss::Forked);
     assert_eq!(leadership.resign().await.unwrap_err().kind(), ErrorKind::NotLeader);
     let errors = [
         win(inherited, "other").await.unwrap_err(),
@@ -49,7 +50,11 @@ fn a_child_does_not_inherit_the_leadership_and_can_connect_anew() {
             std::process::exit(i32::from(passed.is_err()));
         }
         Fork::Parent(child) => {
-            assert_eq!(waitpid(child).unwrap(), 0, "the child has failed: --nocapture shows why");
+            assert_eq!(
+                waitpid(child).unwrap(),
+                0,
+                "SAFETY BROKEN: the child has failed: --nocapture shows why"
+            );
             leadership.check().unwrap();
             block_on(leadership.resign()).unwrap();
         }

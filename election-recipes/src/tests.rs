@@ -7,6 +7,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering::SeqCst};
 use std::time::Duration;
 
+use election_conformance::assert_safe;
 use election_core::clock::TokioClock;
 use election_core::memory::{self, Service};
 use election_core::recipe::WorkerContext;
@@ -106,7 +107,8 @@ async fn every_kind_of_worker_reports_an_outage_and_ends_with_its_coordinator() 
         memory::sever(&coordinator);
         sleep(TTL).await;
         for _ in 0..40 {
-            assert!(!status.is_leader() && !status.is_ready(), "{queue}");
+            assert_safe!(!status.is_leader(), "{queue}");
+            assert!(!status.is_ready(), "{queue}");
             sleep(SECOND).await;
         }
         memory::heal(&coordinator);
@@ -263,7 +265,8 @@ async fn a_dropped_worker_stops_and_warns() {
     for (spawn, queue) in KINDS {
         let coordinator = service().connect();
         let status = leading(spawn(&coordinator)).await.status();
-        assert!(!status.is_leader() && !status.is_ready(), "{queue}");
+        assert_safe!(!status.is_leader(), "{queue}");
+        assert!(!status.is_ready(), "{queue}");
         sleep(SECOND * 2).await;
         assert!(coordinator.leaders("").await.unwrap().is_empty(), "{queue}");
         assert_logged("the next leader may wait for a TTL");

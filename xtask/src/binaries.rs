@@ -1,6 +1,11 @@
 //! Cargo's test targets, and the test binaries that are built from them.
 
-use std::{collections::BTreeSet, ffi::OsStr, fmt, path::PathBuf};
+use std::{
+    collections::{BTreeMap, BTreeSet},
+    ffi::OsStr,
+    fmt,
+    path::PathBuf,
+};
 
 use anyhow::{Context, Result};
 use serde_json::Value;
@@ -66,6 +71,24 @@ impl Binary {
     ) -> Result<Vec<String>> {
         let list = Run::new(&self.program).args(["--list"]).args(arguments).output()?;
         Ok(list.lines().filter_map(|line| line.strip_suffix(": test")).map(str::to_owned).collect())
+    }
+
+    /// Returns the ignored tests, each with the reason in its `#[ignore]` attribute.
+    pub(crate) fn ignored(&self) -> Result<BTreeMap<String, String>> {
+        let tests = self.list(["--ignored"])?;
+        if tests.is_empty() {
+            return Ok(BTreeMap::new());
+        }
+        // libtest prints the reason only when it passes over the test, so request a run of just these tests.
+        let output = Run::new(&self.program).args(["--exact"]).args(&tests).output()?;
+        let with_reason = |test: String| {
+            let prefix = format!("test {test} ... ignored, ");
+            let reason = output.lines().find_map(|line| line.strip_prefix(&prefix));
+            let reason =
+                reason.with_context(|| format!("{} {test}: `#[ignore]` needs a reason", self.target))?;
+            Ok((test, reason.to_owned()))
+        };
+        tests.into_iter().map(with_reason).collect()
     }
 }
 

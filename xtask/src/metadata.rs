@@ -13,8 +13,10 @@ pub(crate) struct Package {
     pub(crate) dependencies: Vec<String>,
     /// Its features.
     pub(crate) features: Vec<String>,
-    /// What `cargo test` runs, besides the examples in the docs.
+    /// The targets that `cargo test` runs, besides the examples in the docs.
     pub(crate) tests: Vec<Target>,
+    /// The benchmarks, and the test binaries whose manifest entry has `test = false`.
+    pub(crate) extended_tests: Vec<Target>,
 }
 
 /// All packages of the workspace.
@@ -23,9 +25,18 @@ pub(crate) fn packages() -> Result<Vec<Package>> {
     parse(&metadata).context("cargo metadata is not as expected")
 }
 
-/// The targets of the workspace that have tests.
-pub(crate) fn targets() -> Result<Vec<Target>> {
+/// Returns the targets that `cargo test --workspace` runs.
+pub(crate) fn default_targets() -> Result<Vec<Target>> {
     Ok(packages()?.into_iter().flat_map(|package| package.tests).collect())
+}
+
+/// Returns all targets that have tests, including the extended tests.
+pub(crate) fn all_targets() -> Result<Vec<Target>> {
+    Ok(packages()?
+        .into_iter()
+        .flat_map(|package| [package.tests, package.extended_tests])
+        .flatten()
+        .collect())
 }
 
 fn parse(metadata: &str) -> Option<Vec<Package>> {
@@ -39,11 +50,17 @@ fn package(package: &Value) -> Option<Package> {
         chosen.map(|value| value["name"].as_str().map(str::to_owned)).collect()
     };
     let name = package["name"].as_str()?;
-    let tests = package["targets"].as_array()?.iter().filter(|target| target["test"] == true);
+    let targets = |chosen: fn(&Value) -> bool| -> Option<Vec<Target>> {
+        let chosen = package["targets"].as_array()?.iter().filter(|target| chosen(target));
+        chosen.map(|target| Target::parse(name, target)).collect()
+    };
     Some(Package {
         name: name.to_owned(),
         dependencies: names(&package["dependencies"], |dependency| dependency["kind"] != "dev")?,
         features: package["features"].as_object()?.keys().cloned().collect(),
-        tests: tests.map(|target| Target::parse(name, target)).collect::<Option<_>>()?,
+        tests: targets(|target| target["test"] == true)?,
+        extended_tests: targets(|target| {
+            target["test"] == false && matches!(target["kind"][0].as_str(), Some("test" | "bench"))
+        })?,
     })
 }

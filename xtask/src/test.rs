@@ -16,7 +16,7 @@ use clap::Args;
 use crate::{
     binaries::{self, Binary, Target},
     machine::{self, Provided},
-    metadata, mutant_patches,
+    mutant_patches,
     run::{self, Run},
     steps::{Steps, bold},
 };
@@ -53,21 +53,25 @@ pub(crate) struct TestArguments {
     pub(crate) filter: Vec<String>,
 }
 
-/// How often a test is repeated, not counting the tries during which the machine stood still.
+/// The number of retries of a test, not counting retries during which the machine stalled.
 const REPEATS: usize = 2;
-/// The same with those tries.
+/// The maximum number of retries, including those during which the machine stalled.
 const MAX_REPEATS: usize = 6;
-/// The factor of all timeouts in a repeated test.
+/// The factor by which a retry multiplies all timeouts.
 pub(crate) const SLOW: &str = "2";
 
-/// So many failed tests are shown with their output, and so many are named in a list.
+/// The number of failed tests whose output is shown.
 const SHOWN: usize = 3;
+/// The number of entries in each list of the summary.
 const LISTED: usize = 10;
 
 /// Options of the test programs that ask for their output.
 const SHOW_OUTPUT: [&str; 4] = ["--nocapture", "--no-capture", "--show-output", "--list"];
 
-/// The first stage that fails ends the run.
+/// Options with which a test binary runs exactly the tests that follow, even if they are ignored.
+const BY_NAME: [&str; 2] = ["--include-ignored", "--exact"];
+
+/// Runs the stages of `cargo xtask test`, until one fails.
 pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) -> Result<()> {
     if arguments.list {
         print!("{}", suites::list());
@@ -78,8 +82,7 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) -> Result<()> {
         arguments.from.is_none() || suite.name == "upgrades",
         "--from is for `cargo xtask test upgrades`"
     );
-    let targets =
-        if arguments.doc { Vec::new() } else { suite.select(&metadata::targets()?, &arguments.packages)? };
+    let targets = if arguments.doc { Vec::new() } else { suite.select(&arguments.packages)? };
     let verbose = arguments.verbose || arguments.filter.iter().any(|it| SHOW_OUTPUT.contains(&it.as_str()));
     let console = Console::open(run::target_dir().join("test.log"), verbose)?;
     let mut runner = Runner { suite, arguments, console, provided: Provided::default(), memory: memory() };
@@ -88,10 +91,14 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) -> Result<()> {
         runner.provided = machine::provide_if_possible(&suite.needs(&targets))?;
         Ok(())
     });
+    let is_whole_gate = suite.is_gate() && arguments.packages.is_empty() && arguments.filter.is_empty();
     if !arguments.doc {
-        steps.then("build the tests", || runner.build(&targets).map(|built| programs = built));
+        steps.then("build the tests", || {
+            programs = runner.build(&targets)?;
+            if is_whole_gate { check_mutants(&programs) } else { Ok(()) }
+        });
     }
-    if arguments.doc || (suite.is_gate() && arguments.packages.is_empty() && arguments.filter.is_empty()) {
+    if arguments.doc || is_whole_gate {
         steps.then("examples in the docs", || runner.run_docs().map(|counts| docs = counts));
     }
     if !arguments.doc {
@@ -104,8 +111,19 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) -> Result<()> {
     Ok(())
 }
 
-/// Makes `cargo test` of this cargo. Whatever is tested, the packages, features and profile are the same, so that no
-/// dependency is compiled twice. Only `bench` is left out unless it is among `targets`, because `--lib` would build it.
+/// Checks that `programs` run at least one of the tests that catch each mutant.
+fn check_mutants(programs: &[Program]) -> Result<()> {
+    let runs = |(target, test): &(Target, String)| {
+        programs.iter().any(|program| program.binary.target == *target && program.arguments.contains(test))
+    };
+    for (mutant, tests) in mutant_patches::tests()? {
+        ensure!(tests.iter().any(runs), "the gate runs none of the tests that the mutant {mutant} names");
+    }
+    Ok(())
+}
+
+/// Adds `test` and its options to a cargo command. All suites use the same packages, features and profile, so that no
+/// dependency is compiled twice. `bench` is excluded unless it is among `targets`, because `--lib` would build it.
 pub(crate) fn cargo_test(cargo: Run, targets: &[Target]) -> Run {
     // A faster first build. A panic still names its line.
     let cargo = by_default(by_default(cargo, "CARGO_INCREMENTAL", "0"), "CARGO_PROFILE_DEV_DEBUG", "false");
@@ -126,6 +144,13 @@ struct Program {
     binary: Binary,
     arguments: Vec<String>,
     tally: Tally,
+}
+
+/// A test that failed, and then passed on a retry.
+struct Flaky {
+    /// The test's name, and the reason for its first failure.
+    description: String,
+    after_stall: bool,
 }
 
 impl Runner<'_> {
@@ -157,29 +182,19 @@ impl Runner<'_> {
         Ok(programs)
     }
 
-    /// The arguments that select the tests that both the suite and the user ask for; `None` if there are none.
+    /// Returns the arguments that run the suite's tests that match the user's filter, or `None` if no test matches.
     fn select_tests(&self, binary: &Binary) -> Result<Option<Vec<String>>> {
         let (target, filter) = (&binary.target, &self.arguments.filter);
         if target.is_bench() {
             return Ok(Some(filter.clone()));
         }
-        let all = binary.list::<&str>([])?;
-        self.suite.check_patterns(target, &all)?;
-        if self.suite.is_gate() {
-            let ignored = binary.list(["--ignored"])?;
-            for (mutant, tests) in mutant_patches::tests()? {
-                for (_, test) in
-                    tests.iter().filter(|(it, test)| it == target && self.suite.has(target, test))
-                {
-                    let runs = all.contains(test) && !ignored.contains(test);
-                    ensure!(runs, "the mutant {mutant} names {test}, which {target} lacks or ignores");
-                }
-            }
-        }
+        self.suite.check_patterns(target, &binary.list::<&str>([])?)?;
         let without = |option| filter.iter().filter(move |it| *it != option);
         let mut tests = binary.list(without("--list"))?;
-        tests.retain(|test| self.suite.has(target, test));
-        let options = without("--exact").cloned().chain(["--exact".to_owned()]);
+        let ignored = binary.ignored()?;
+        let is_run = |reason: &String| self.suite.runs_ignored(reason);
+        tests.retain(|test| self.suite.has(target, test) && ignored.get(test).is_none_or(is_run));
+        let options = without("--exact").cloned().chain(BY_NAME.map(str::to_owned));
         Ok((!tests.is_empty()).then(|| options.chain(tests).collect()))
     }
 
@@ -214,7 +229,7 @@ impl Runner<'_> {
     }
 
     fn command(&self, binary: &Binary) -> Run {
-        // Most tests wait for a session to expire.
+        // Run two tests per core, because most are idle while they wait for a session to expire.
         let threads = (2 * thread::available_parallelism().map_or(1, usize::from)).to_string();
         let mut defaults =
             [self.suite.environment, &[("RUST_TEST_THREADS", &threads), NO_LOCK_FILES]].concat();
@@ -229,32 +244,32 @@ impl Runner<'_> {
         run.args(self.suite.options)
     }
 
-    /// Repeats the tests that a busy machine may have failed, each by itself and with doubled timeouts, until one has
-    /// failed for good. Returns those that have passed.
-    fn repeat_failures(&self, programs: &mut [Program]) -> Result<Vec<String>> {
+    /// Retries the tests whose failure a busy machine can explain, one at a time and with doubled timeouts. Stops at
+    /// the first test that keeps failing. Returns the tests that passed on a retry.
+    fn repeat_failures(&self, programs: &mut [Program]) -> Result<Vec<Flaky>> {
         let mut flaky = Vec::new();
         if programs.iter().any(|program| program.tally.is_final()) {
             return Ok(flaky);
         }
         for Program { binary, tally, .. } in programs {
             for test in tally.failures().to_vec() {
-                let name = format!("{} {test}", binary.target);
-                self.console.say(&format!("{} {name}: {}", bold("repeating"), tally.reason(&test)));
+                let description = format!("{} {test}: {}", binary.target, tally.reason(&test));
+                let after_stall = tally.stalled_during(&test);
+                self.console.say(&format!("{} {description}", bold("repeating")));
                 repeat(tally, &test, || {
-                    let run = by_default(self.command(binary), "TESTKIT_SLOW", SLOW).args(["--exact", &test]);
-                    let ignored = self.arguments.filter.iter().filter(|it| it.ends_with("-ignored"));
-                    self.console.run("by itself", run.args(ignored), self.suite.patience)
+                    let run = by_default(self.command(binary), "TESTKIT_SLOW", SLOW);
+                    self.console.run("by itself", run.args(BY_NAME).args([&test]), self.suite.patience)
                 })?;
                 if tally.failures().contains(&test) {
                     return Ok(flaky);
                 }
-                flaky.push(name);
+                flaky.push(Flaky { description, after_stall });
             }
         }
         Ok(flaky)
     }
 
-    fn report(&self, programs: &[Program], docs: Counts, flaky: &[String]) -> Result<()> {
+    fn report(&self, programs: &[Program], docs: Counts, flaky: &[Flaky]) -> Result<()> {
         let mut failed = Vec::new();
         let mut missing = BTreeMap::<&str, u64>::new();
         for Program { binary, tally, .. } in programs {
@@ -268,17 +283,23 @@ impl Runner<'_> {
         }
         self.console.say("");
         self.list("SKIPPED", missing.iter().map(|(what, tests)| format!("{tests} without {what}")));
-        self.list("FLAKY", flaky.iter().cloned());
+        let (after_stall, unexplained): (Vec<_>, Vec<_>) = flaky.iter().partition(|test| test.after_stall);
+        self.list("RETRIED AFTER A STALL", after_stall.iter().map(|test| test.description.clone()));
+        self.list("FLAKY WITHOUT A STALL", unexplained.iter().map(|test| test.description.clone()));
         self.list(
             "FAILED",
             failed.iter().map(|(target, it)| format!("{target} {}: {}", it.tests, it.reason)),
         );
         let sum: Counts = programs.iter().map(|program| program.tally.counts()).chain([docs]).sum();
-        self.console.say(&format!(
-            "{}. The whole output: {}",
-            bold(&sum.to_string()),
-            self.console.log_file().display()
-        ));
+        let log = self.console.log_file().display();
+        self.console.say(&format!("{}. The whole output: {log}", bold(&sum.to_string())));
+        if !unexplained.is_empty() {
+            self.console.say(&bold(&format!(
+                "WARNING: {} of these tests passed only on a retry, although the machine did not stall. \
+                 An intermittent deadlock looks like this: investigate the FLAKY tests above.",
+                unexplained.len()
+            )));
+        }
         if let Some((Target { package, .. }, problem)) = failed.first() {
             let from = self.arguments.from.as_ref().map(|it| format!(" --from {it}")).unwrap_or_default();
             let suite = self.suite.name;
@@ -298,7 +319,7 @@ impl Runner<'_> {
     }
 }
 
-/// Tries a failed test until it has passed, or failed for good.
+/// Retries a failed test until it passes, fails in a way that rules out a retry, or has no retries left.
 fn repeat(tally: &mut Tally, test: &str, mut try_again: impl FnMut() -> Result<Tally>) -> Result<()> {
     let mut counted = 0;
     for tries in 1..=MAX_REPEATS {
@@ -316,11 +337,11 @@ fn repeat(tally: &mut Tally, test: &str, mut try_again: impl FnMut() -> Result<T
     Ok(())
 }
 
-/// Without this, tests would find the lock files of earlier tests, and send requests about their sessions. Tests of lock files
-/// turn them on again.
+/// Disables lock files. Otherwise a test would find the lock files of earlier tests, and try to end their sessions. The
+/// tests of lock files enable them again.
 pub(crate) const NO_LOCK_FILES: (&str, &str) = ("ELECT_LOCK_DIR", "off");
 
-/// A folder in memory, if it has room for the servers' data and programs may run from it. On a busy disk a sync can take
+/// Returns a tmpfs for the servers' data, if it is large enough and allows execution. On a busy disk, an fsync can take
 /// so long that sessions expire.
 fn memory() -> Option<&'static str> {
     const FOLDER: &str = "/dev/shm";

@@ -3,7 +3,6 @@
 
 use election_core::backend::Backend;
 use testkit::etcd::EtcdAdmin;
-use testkit::need::{self, Tool};
 
 use super::*;
 use crate::record::Version;
@@ -19,10 +18,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn new() -> Option<Self> {
-        if !need::has(Tool::Etcd) {
-            return None;
-        }
+    async fn new() -> Self {
         let server = testkit::etcd::Etcd::single().await.unwrap();
         let config = format!("etcd://{}?timeout=30s", server.endpoints()[0]).parse().unwrap();
         let etcd = Etcd::new(config).await.unwrap();
@@ -31,7 +27,7 @@ impl Fixture {
         let created = admin.revision().await.unwrap();
         let election = ElectionName::new("billing").unwrap();
         let record = Record::new(election, RECORD.into(), created, Version { lease: 0, modified: created });
-        Some(Self { etcd, admin, record, access: CheckpointAccess::default(), _server: server })
+        Self { etcd, admin, record, access: CheckpointAccess::default(), _server: server }
     }
 
     async fn save(&self, sequence: u64, value: &str) -> Result<()> {
@@ -45,7 +41,7 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_late_duplicate_of_a_save_changes_nothing() {
-    let Some(fixture) = Fixture::new().await else { return };
+    let fixture = Fixture::new().await;
     let Fixture { etcd, record, access, .. } = &fixture;
     let mut duplicates = Vec::new();
     for (sequence, value) in (1..).zip(["first", "second", ""]) {
@@ -54,29 +50,46 @@ async fn a_late_duplicate_of_a_save_changes_nothing() {
         fixture.save(sequence, value).await.unwrap();
     }
     for duplicate in duplicates {
-        assert!(
-            !requests::txn(&etcd.servers, OPERATION, etcd.timeouts(), duplicate).await.unwrap().succeeded()
-        );
+        let response = requests::txn(&etcd.servers, OPERATION, etcd.timeouts(), duplicate).await.unwrap();
+        assert!(!response.succeeded(), "SAFETY BROKEN: a late save was accepted");
     }
-    assert_eq!(fixture.load().await.unwrap(), Checkpoint::new("", record.token()));
+    assert_eq!(
+        fixture.load().await.unwrap(),
+        Checkpoint::new("", record.token()),
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_server_refuses_a_save_once_the_record_is_gone_even_if_its_key_is_reused() {
-    let Some(fixture) = Fixture::new().await else { return };
+    let fixture = Fixture::new().await;
     fixture.save(1, "first").await.unwrap();
     fixture.admin.delete(RECORD).await.unwrap();
-    assert_eq!(fixture.save(2, "second").await.unwrap_err().kind(), ErrorKind::NotLeader);
+    assert_eq!(
+        fixture
+            .save(2, "second")
+            .await
+            .expect_err("SAFETY BROKEN: a former leader's write was accepted")
+            .kind(),
+        ErrorKind::NotLeader
+    );
     fixture.admin.put(RECORD, b"").await.unwrap();
-    assert_eq!(fixture.save(3, "third").await.unwrap_err().kind(), ErrorKind::NotLeader);
-    assert_eq!(fixture.load().await.unwrap().value, "first");
+    assert_eq!(
+        fixture
+            .save(3, "third")
+            .await
+            .expect_err("SAFETY BROKEN: a former leader's write was accepted")
+            .kind(),
+        ErrorKind::NotLeader
+    );
+    assert_eq!(fixture.load().await.unwrap().value, "first", "SAFETY BROKEN: an acknowledged save was lost");
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_load_from_before_the_election_is_rejected() {
-    let Some(fixture) = Fixture::new().await else { return };
+    let fixture = Fixture::new().await;
     fixture.access.saw_queue_at(fixture.record.created + 1);
-    assert!(fixture.load().await.unwrap_err().is_retryable());
+    assert!(fixture.load().await.expect_err("SAFETY BROKEN: a stale load was accepted").is_retryable());
     fixture.admin.put("other", b"").await.unwrap();
     assert_eq!(fixture.load().await.unwrap(), Checkpoint::default());
 }

@@ -3,7 +3,6 @@
 use election_core::Timing;
 use election_core::backend::TimingExt;
 use testkit::etcd::{Etcd, EtcdAdmin};
-use testkit::need::{self, Tool};
 
 use super::*;
 use crate::servers::MAX_TXN_OPS;
@@ -21,10 +20,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn new(count: usize) -> Option<Self> {
-        if !need::has(Tool::Etcd) {
-            return None;
-        }
+    async fn new(count: usize) -> Self {
         let etcd = Etcd::single().await.unwrap();
         let config = format!("etcd://{}", etcd.endpoints()[0]).parse().unwrap();
         let servers = Servers::new(&config).await.unwrap();
@@ -43,7 +39,7 @@ impl Fixture {
             records.push(record);
         }
         let admin = etcd.admin().await.unwrap();
-        Some(Self { etcd, admin, servers, session, records })
+        Self { etcd, admin, servers, session, records }
     }
 
     async fn lease(&self) -> i64 {
@@ -72,7 +68,7 @@ impl Fixture {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_next_renewal_completes_a_partial_move() {
-    let Some(fixture) = Fixture::new(MAX_TXN_OPS * 2 + 44).await else { return };
+    let fixture = Fixture::new(MAX_TXN_OPS * 2 + 44).await;
     let deadline = fixture.session.state.valid().unwrap();
     // Move one batch only, as if the renewal had been interrupted.
     let half = fixture.lease().await;
@@ -90,7 +86,7 @@ async fn the_next_renewal_completes_a_partial_move() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_that_vanished_is_deposed_and_the_others_are_moved() {
-    let Some(fixture) = Fixture::new(MAX_TXN_OPS + 10).await else { return };
+    let fixture = Fixture::new(MAX_TXN_OPS + 10).await;
     for gone in [3, MAX_TXN_OPS + 5] {
         assert!(fixture.admin.delete(&format!("/election/billing/{gone:04}")).await.unwrap());
     }
@@ -105,7 +101,7 @@ async fn a_record_that_vanished_is_deposed_and_the_others_are_moved() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_lost_response_and_a_late_duplicate_are_harmless() {
-    let Some(fixture) = Fixture::new(3).await else { return };
+    let fixture = Fixture::new(3).await;
     let versions: Vec<Version> = fixture.records.iter().map(|record| record.version()).collect();
     let second = fixture.lease().await;
     fixture.session.switch_lease(second);
@@ -138,7 +134,7 @@ async fn a_lost_response_and_a_late_duplicate_are_harmless() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_new_lease_that_is_revoked_is_replaced() {
-    let Some(fixture) = Fixture::new(3).await else { return };
+    let fixture = Fixture::new(3).await;
     let lease = fixture.lease().await;
     fixture.session.switch_lease(lease);
     fixture.admin.revoke(lease).await.unwrap();
@@ -150,15 +146,15 @@ async fn a_new_lease_that_is_revoked_is_replaced() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_on_a_hung_server_does_not_extend_the_deadline() {
-    let Some(fixture) = Fixture::new(3).await else { return };
+    let fixture = Fixture::new(3).await;
     let deadline = fixture.session.state.valid().unwrap();
     fixture.etcd.pause(0).unwrap();
     let renewal = tokio::time::timeout(
         Duration::from_secs(4),
         replace_lease(&fixture.servers, &fixture.session, SECONDS),
     );
-    assert!(!matches!(renewal.await, Ok(Ok(()))));
-    assert_eq!(fixture.session.state.valid().unwrap(), deadline);
+    assert!(!matches!(renewal.await, Ok(Ok(()))), "SAFETY BROKEN: a paused server has renewed");
+    assert_eq!(fixture.session.state.valid().unwrap(), deadline, "SAFETY BROKEN: the deadline has moved");
     fixture.etcd.resume(0).unwrap();
     replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();
     assert!(fixture.session.state.valid().unwrap() > deadline);
@@ -207,7 +203,7 @@ fn a_retired_lease_is_revocable_only_when_no_request_uses_it() {
 /// the contents that a crash during the renewal would leave.
 #[tokio::test(flavor = "multi_thread")]
 async fn the_session_file_has_the_new_lease_before_records_move_to_it() {
-    let Some(mut fixture) = Fixture::new(1).await else { return };
+    let mut fixture = Fixture::new(1).await;
     let dir = testkit::WorkDir::new("session-file-").unwrap();
     let path = dir.path().join("session");
     let old = fixture.session.lease().0;

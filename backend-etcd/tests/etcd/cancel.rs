@@ -9,7 +9,7 @@ use crate::support::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     // The TTL is so long that no renewal can clean up a leaked record.
     let (proxy, coordinator) = proxied(&etcd, "ttl=300s&timeout=30s").await?;
     let elector = coordinator.elector("billing")?;
@@ -26,7 +26,7 @@ async fn a_campaign_dropped_with_its_request_in_flight_leaves_no_record() -> Res
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let (proxy, coordinator) = proxied(&etcd, "ttl=10s&timeout=2s").await?;
     // Keep the session in use. An unused session is closed, and a new session cannot be opened while
     // responses are blocked.
@@ -49,7 +49,7 @@ async fn a_campaign_whose_response_is_lost_is_withdrawn() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resignation_succeeds_when_its_first_response_is_lost() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let (proxy, coordinator) = proxied(&etcd, "ttl=60s&timeout=30s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     proxy.sever_one_way(Direction::ToClient);
@@ -64,7 +64,7 @@ async fn a_resignation_succeeds_when_its_first_response_is_lost() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_dropped_coordinator_leaves_no_lease() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     drop(coordinator);

@@ -10,7 +10,7 @@ const KEY: &str = "/election/.checkpoints/billing";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_save_is_one_request_and_one_commit() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=300s&timeout=30s").await?;
     let admin = etcd.admin().await?;
     // The first leader creates the checkpoint key, and the second leader overwrites the existing key.
@@ -34,7 +34,7 @@ async fn a_save_is_one_request_and_one_commit() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_save_whose_response_is_lost_succeeds_and_is_written_once() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let (proxy, coordinator) = proxied(&etcd, "ttl=300s&timeout=30s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     leadership.load_checkpoint().await?;
@@ -57,7 +57,7 @@ async fn a_save_whose_response_is_lost_succeeds_and_is_written_once() -> Result<
 /// start over.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_checkpoint_with_a_higher_token_is_loaded_and_replaced() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     // Load before the key is written, so that the save below expects an outdated mod revision.
@@ -76,7 +76,7 @@ async fn a_checkpoint_with_a_higher_token_is_loaded_and_replaced() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreadable_checkpoint_is_an_error_and_foreign_keys_do_not_prevent_its_removal() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let admin = etcd.admin().await?;
     admin.put(KEY, b"by hand").await?;
     admin.put("/election/billing/config", b"").await?;

@@ -19,9 +19,9 @@ use crate::support::{
 };
 
 /// Starts two separate single-server clusters.
-async fn two() -> Result<Option<[Etcd; 2]>> {
-    let Some(one) = single().await? else { return Ok(None) };
-    Ok(Some([one, Etcd::single().await?]))
+async fn two() -> Result<[Etcd; 2]> {
+    let one = single().await?;
+    Ok([one, Etcd::single().await?])
 }
 
 /// Returns the error from `connect`. If `connect` succeeds because no server responded in time, returns the
@@ -62,7 +62,7 @@ fn names_both(error: &election_core::Error, servers: [&str; 2]) {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn two_clusters_in_one_url_are_refused() -> Result<()> {
-    let Some(clusters) = two().await? else { return Ok(()) };
+    let clusters = two().await?;
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
     both_refuse([&one, &other], LONG_TIMEOUTS).await?;
     let slow = Proxy::to(&other).await?;
@@ -72,7 +72,7 @@ async fn two_clusters_in_one_url_are_refused() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clusters_that_come_up_after_connecting_are_refused() -> Result<()> {
-    let Some(clusters) = two().await? else { return Ok(()) };
+    let clusters = two().await?;
     let proxies =
         [Proxy::to(&clusters[0].endpoints()[0]).await?, Proxy::to(&clusters[1].endpoints()[0]).await?];
     for proxy in &proxies {
@@ -106,7 +106,7 @@ async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
             .flag("--initial-cluster=n0=http://localhost:2380")
             .flag("--initial-cluster-token=etcd-cluster")
     };
-    let Some(first) = start_with(options()).await? else { return Ok(()) };
+    let first = start_with(options()).await?;
     let clusters = [first, Etcd::start(options()).await?];
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
     both_refuse([&one, &other], LONG_TIMEOUTS).await?;
@@ -120,7 +120,7 @@ async fn two_clusters_with_the_same_id_are_refused() -> Result<()> {
 /// the other endpoint's.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_copy_of_another_member_is_refused() -> Result<()> {
-    let Some(production) = three().await? else { return Ok(()) };
+    let production = three().await?;
     // Stop the original cluster first. A starting copy connects to its former peers, and if it reaches their
     // leader, it becomes a follower and soon dies.
     for server in 0..3 {
@@ -140,7 +140,7 @@ async fn a_copy_of_another_member_is_refused() -> Result<()> {
 /// first.
 #[tokio::test(flavor = "multi_thread")]
 async fn leaders_in_two_clusters_step_down_once_both_are_reachable() -> Result<()> {
-    let Some(clusters) = two().await? else { return Ok(()) };
+    let clusters = two().await?;
     let [one, other] = clusters.each_ref().map(|etcd| etcd.endpoints()[0].clone());
     let url = format!("etcd://{one},{other}?ttl=60s&timeout=6s");
     clusters[1].pause(0)?;
@@ -161,7 +161,7 @@ async fn leaders_in_two_clusters_step_down_once_both_are_reachable() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_single_endpoint_is_not_probed() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let before = calls(&etcd).await?;
     let _coordinator = connect(&etcd, "ttl=300s&timeout=30s").await?;
     // The only call is the grant of the session's lease.
@@ -202,7 +202,7 @@ impl SwitchableProxy {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn replacing_the_cluster_behind_an_address_ends_the_session() -> Result<()> {
-    let Some([old, new]) = two().await? else { return Ok(()) };
+    let [old, new] = two().await?;
     let address = SwitchableProxy::of(&old.endpoints()[0]).await?;
     let coordinator = connect_to(&format!("etcd://{}?ttl=60s", address.name)).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
@@ -222,7 +222,7 @@ async fn replacing_the_cluster_behind_an_address_ends_the_session() -> Result<()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_finds_its_record_restored_from_a_backup_stops() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=15s").await?;
     let leadership = win(&coordinator, "billing", "leader").await?;
     let data = etcd.folder().join("n0");

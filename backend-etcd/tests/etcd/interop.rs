@@ -11,10 +11,8 @@ use crate::support::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn etcdctl_elect_and_our_candidates_take_turns() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
-    if !need::has(Tool::Etcdctl) {
-        return Ok(());
-    }
+    let etcd = single().await?;
+    need::require(Tool::Etcdctl)?;
     let coordinator = connect(&etcd, "ttl=5s").await?;
     let elector = coordinator.elector("billing")?;
     let prefix = "/election/billing";

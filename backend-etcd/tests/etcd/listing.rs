@@ -8,7 +8,7 @@ use crate::support::{LONG_TIMEOUTS, connect, renewed, single, started, win, with
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leaders_of_many_elections_are_one_request_unless_their_values_are_large() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let admin = etcd.admin().await?;
     // In each election, the leader's key (`b`) sorts after the waiting candidate's key (`a`), and a foreign
     // key (`config`) is older than both.
@@ -48,7 +48,7 @@ async fn the_leaders_of_many_elections_are_one_request_unless_their_values_are_l
 
 #[tokio::test(flavor = "multi_thread")]
 async fn renewals_do_not_make_an_observer_list_the_queue() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=5s&timeout=15s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let mut lists = coordinator.observe_candidates("billing");
@@ -66,7 +66,7 @@ async fn renewals_do_not_make_an_observer_list_the_queue() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_unreadable_record_harms_no_other_election() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let admin = etcd.admin().await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let mut odd = coordinator.observe_candidates("odd");

@@ -12,7 +12,7 @@ use crate::support::{LONG_TIMEOUTS, connect, loss, proxied, records, single, spa
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let admin = etcd.admin().await?;
     let mut worst = Duration::ZERO;
@@ -35,7 +35,7 @@ async fn an_administrators_deletion_deposes_the_leader() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let other = connect(&etcd, LONG_TIMEOUTS).await?;
     let admin = etcd.admin().await?;
@@ -47,7 +47,7 @@ async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
     admin.revoke(lease).await?;
     leader.resign().await?;
     for waiter in waiters {
-        let error = within(waiter).await??.unwrap_err();
+        let error = within(waiter).await??.expect_err("SAFETY BROKEN: it leads without a record");
         assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}");
     }
     // The lost session is replaced.
@@ -57,7 +57,7 @@ async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn resigning_a_deleted_record_does_not_affect_the_successor() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     // The timeout is so long that the delete is not retried: a retry could not tell who deleted the record.
     let coordinator = connect(&etcd, "ttl=60s&timeout=30s").await?;
     let other = connect(&etcd, LONG_TIMEOUTS).await?;
@@ -79,7 +79,7 @@ async fn resigning_a_deleted_record_does_not_affect_the_successor() -> Result<()
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
     use election_etcd::etcd_client::TxnOp;
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let write = |value: &str| vec![TxnOp::put("ledger", value, None)];
@@ -102,14 +102,17 @@ async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
     let refused =
         fence.commit(write("three")).await.expect_err("SAFETY BROKEN: a past leader's write was accepted");
     assert_eq!(refused.kind(), ErrorKind::NotLeader);
-    assert_eq!(RecordFence::new(&leadership).unwrap_err().kind(), ErrorKind::NotLeader);
+    assert_eq!(
+        RecordFence::new(&leadership).expect_err("SAFETY BROKEN: a former leader got a fence").kind(),
+        ErrorKind::NotLeader
+    );
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_fenced_write_with_a_lost_response_reports_an_unknown_outcome() -> Result<()> {
     use election_etcd::etcd_client::TxnOp;
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let (proxy, coordinator) = proxied(&etcd, "ttl=60s&timeout=30s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let key = records(&etcd, "/election/billing/", 1).await?.remove(0).key;

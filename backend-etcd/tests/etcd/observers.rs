@@ -13,8 +13,9 @@ use crate::support::{
 };
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: generates heavy load"]
 async fn a_hundred_observers_cost_no_request_per_change() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=60s").await?;
     let watching = connect(&etcd, "ttl=60s").await?;
     let elector = watching.elector("billing")?;
@@ -45,7 +46,7 @@ async fn a_hundred_observers_cost_no_request_per_change() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn compaction_every_few_milliseconds_loses_nothing() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=5s").await?;
     let admin = etcd.admin().await?;
     let compactions = tokio::spawn(async move {
@@ -73,7 +74,7 @@ async fn compaction_every_few_milliseconds_loses_nothing() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let (proxy, observing) = proxied(&etcd, "ttl=60s").await?;
     // The TTL is so long that no renewal rewrites the record and thereby reports the missed change.
     let coordinator = connect(&etcd, "ttl=300s").await?;
@@ -97,7 +98,7 @@ async fn an_observer_rereads_after_a_compaction_during_an_outage() -> Result<()>
 /// continued would wait forever for a higher token.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observation_ends_when_the_service_has_lost_its_data() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let observing = connect(&etcd, "ttl=60s").await?;
     let admin = etcd.admin().await?;
     for _ in 0..50 {
@@ -131,7 +132,7 @@ async fn an_observation_ends_when_the_service_has_lost_its_data() -> Result<()> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn large_values_reach_the_observers() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=60s").await?;
     let elector = coordinator.elector("billing")?;
     let large = |id: &str, byte: u8| Candidate::new(id).unwrap().with_value(vec![byte; MAX_VALUE_BYTES]);
@@ -153,7 +154,7 @@ async fn large_values_reach_the_observers() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_that_ends_takes_all_its_candidates_with_it() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let ending = connect(&etcd, "ttl=60s").await?;
     let staying = connect(&etcd, "ttl=60s").await?;
     let mut events = staying.elector("billing")?.observe();
@@ -167,15 +168,19 @@ async fn a_session_that_ends_takes_all_its_candidates_with_it() -> Result<()> {
     assert_eq!(event(&mut events).await?.leader().unwrap().id, "first");
     // Both records are deleted in one revision.
     etcd.admin().await?.revoke(queue[0].session).await?;
-    assert_eq!(within(second).await??.unwrap_err().kind(), ErrorKind::SessionLost);
+    assert_eq!(
+        within(second).await??.expect_err("SAFETY BROKEN: it leads without a record").kind(),
+        ErrorKind::SessionLost
+    );
     let last = within(last).await???;
     assert_eq!(event(&mut events).await?.leader().unwrap().token, last.token());
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: generates heavy load"]
 async fn the_backlog_of_an_outage_does_not_break_the_new_stream() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let (proxy, observing) = proxied(&etcd, "ttl=60s").await?;
     let mut events = observing.elector("billing")?.observe();
     assert_eq!(event(&mut events).await?, LeaderEvent::Vacant);
@@ -201,8 +206,9 @@ async fn the_backlog_of_an_outage_does_not_break_the_new_stream() -> Result<()> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: generates heavy load"]
 async fn a_renewal_that_rewrites_many_large_records_breaks_no_stream() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let elector = coordinator.elector("billing")?;
     let mut events = elector.observe();

@@ -15,7 +15,7 @@ use crate::support::{
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_campaign_is_one_request_and_so_is_a_resign() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     win(&coordinator, "billing", "w-1").await?.resign().await?;
     let start = Instant::now();
@@ -37,7 +37,7 @@ async fn a_campaign_is_one_request_and_so_is_a_resign() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let one = connect(&etcd, "ttl=300s").await?;
     let other = connect(&etcd, "ttl=300s").await?;
     // Test both code paths: a candidate whose predecessor is on the same session uses a cheaper read than a
@@ -73,8 +73,9 @@ async fn a_handover_is_one_resign_and_one_read_for_any_queue_length() -> Result<
 /// etcd serves a watch that starts at a past revision from a catch-up loop that runs only every 100 ms. Until
 /// the watch has caught up, etcd's metrics count it as slow.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: measures speed"]
 async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let first = connect(&etcd, "ttl=60s").await?;
     // The second candidate's watch request arrives 10 ms after its join was answered.
     let (proxy, second) = proxied(&etcd, "ttl=60s").await?;
@@ -105,7 +106,7 @@ async fn a_candidate_that_just_joined_does_not_wait_for_etcds_catch_up_loop() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_handover_to_the_second_in_line_is_one_request() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let first = connect(&etcd, "ttl=300s&timeout=30s").await?;
     let second = connect(&etcd, "ttl=300s&timeout=30s").await?;
     for _ in 0..5 {
@@ -128,7 +129,7 @@ async fn a_handover_to_the_second_in_line_is_one_request() -> Result<()> {
 /// Every key that has ever existed slows down reads of the queue until etcd compacts.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_elector_reuses_its_key() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let mut names = HashSet::new();
     // The timeout is so long that no create is retried. A key whose create was retried is not reused.
     let parameters = "ttl=60s&timeout=30s";
@@ -139,7 +140,7 @@ async fn an_elector_reuses_its_key() -> Result<()> {
         let place = round % 2;
         let waiter = spawn_campaign(&electors[place], &format!("w-{place}"));
         names.extend(records(&etcd, "/election/billing/", 2).await?.into_iter().map(|record| record.key));
-        assert!(!waiter.is_finished());
+        assert!(!waiter.is_finished(), "SAFETY BROKEN: a waiter has won early");
         let token = leadership.token();
         leadership.resign().await?;
         leadership = within(waiter).await???;
@@ -154,7 +155,7 @@ async fn an_elector_reuses_its_key() -> Result<()> {
 /// elections under a nested root.
 #[tokio::test(flavor = "multi_thread")]
 async fn foreign_keys_do_not_block_an_election() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let admin = etcd.admin().await?;
     let nested = connect(&etcd, &format!("{LONG_TIMEOUTS}&root=/election/billing")).await?;
@@ -177,7 +178,7 @@ async fn foreign_keys_do_not_block_an_election() -> Result<()> {
     }
     leadership.resign().await?;
     let second = within(waiter).await???;
-    assert!(!late.is_finished());
+    assert!(!late.is_finished(), "SAFETY BROKEN: a waiter has won early");
     second.resign().await?;
     within(late).await???.resign().await?;
     Ok(())
@@ -185,7 +186,7 @@ async fn foreign_keys_do_not_block_an_election() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let admin = etcd.admin().await?;
     let elector = coordinator.elector("billing")?;

@@ -16,7 +16,7 @@ use crate::support::{
 /// because a deposed etcd leader also answers it.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_renewal_moves_the_record_to_a_new_lease() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=6s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let before = records(&etcd, "/election/billing/", 1).await?[0].session;
@@ -30,7 +30,7 @@ async fn a_renewal_moves_the_record_to_a_new_lease() -> Result<()> {
 /// election.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_session_outlives_its_ttl() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=5s").await?;
     let mut held = win_many(&coordinator, 5).await?;
     let elector = coordinator.elector("e-0")?;
@@ -57,7 +57,7 @@ async fn a_session_outlives_its_ttl() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_deleted_record_does_not_affect_other_elections() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=5s").await?;
     let held = win_many(&coordinator, 3).await?;
     let key = records(&etcd, "/election/e-1/", 1).await?.remove(0).key;
@@ -70,7 +70,7 @@ async fn a_deleted_record_does_not_affect_other_elections() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_ttl_raised_by_the_server_is_not_relied_on() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=1s").await?;
     assert!(etcd.options().minimum_ttl() > Duration::from_secs(1));
     // The deadline must be based on the requested TTL: a server with a lower minimum TTL may become the etcd
@@ -88,7 +88,7 @@ async fn a_ttl_raised_by_the_server_is_not_relied_on() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_session_ends_and_the_next_campaign_opens_another() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let admin = etcd.admin().await?;
     testkit::until("no lease", Duration::from_millis(9500), || async {
@@ -105,7 +105,7 @@ async fn an_idle_session_ends_and_the_next_campaign_opens_another() -> Result<()
 /// the session ends, even if no new session is opened.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_idle_session_that_ends_after_a_failed_renewal_does_not_delay_observers() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=6s&timeout=60s").await?;
     // The first renewal is due after 2 s and times out. The unused session is then closed.
     etcd.pause(0)?;
@@ -119,7 +119,7 @@ async fn an_idle_session_that_ends_after_a_failed_renewal_does_not_delay_observe
 
 #[tokio::test(flavor = "multi_thread")]
 async fn close_fails_unless_a_server_confirms_it() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=60s&timeout=1s").await?;
     let _leadership = win(&coordinator, "billing", "w-1").await?;
     etcd.pause(0)?;
@@ -137,7 +137,7 @@ fn work_that_blocks_every_thread_costs_no_leadership() -> Result<()> {
         [(); 2].map(|()| tokio::runtime::Builder::new_multi_thread().worker_threads(1).enable_all().build());
     let servers = servers?;
     let work = work?;
-    let Some(etcd) = servers.block_on(single())? else { return Ok(()) };
+    let etcd = servers.block_on(single())?;
     work.block_on(async {
         let coordinator = connect(&etcd, "ttl=3s").await?;
         let leadership = win(&coordinator, "billing", "w-1").await?;
@@ -153,7 +153,7 @@ fn work_that_blocks_every_thread_costs_no_leadership() -> Result<()> {
 async fn resignations_during_lease_replacement_are_confirmed() -> Result<()> {
     // The lease is replaced three times per second. A renewal leaves a record that is being deleted on the
     // old lease and then revokes that lease, so the revocation races with the resignation.
-    let Some(etcd) = start_with(EtcdOptions::new().fast()).await? else { return Ok(()) };
+    let etcd = start_with(EtcdOptions::new().fast()).await?;
     let coordinator = connect(&etcd, "ttl=1s&timeout=5s").await?;
     let keep = win(&coordinator, "held", "w-1").await?;
     let end = tokio::time::Instant::now() + Duration::from_secs(4);
@@ -178,7 +178,7 @@ async fn resignations_during_lease_replacement_are_confirmed() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_resignation_when_the_session_turns_idle_is_confirmed() -> Result<()> {
     // Delay the requests, so that renewals fall due while the only record is being deleted.
-    let Some(etcd) = start_with(EtcdOptions::new().fast()).await? else { return Ok(()) };
+    let etcd = start_with(EtcdOptions::new().fast()).await?;
     let (proxy, coordinator) = proxied(&etcd, "ttl=1s").await?;
     proxy.delay(testkit::proxy::Direction::ToServer, Duration::from_millis(60));
     let elector = coordinator.elector("billing")?;

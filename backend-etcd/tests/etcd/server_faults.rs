@@ -40,7 +40,7 @@ async fn campaigns_fail_in_time_when_no_server_is_reachable() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_service_that_comes_up_later_is_used() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     proxy.cut().await?;
     let coordinator = connect_to(&format!("etcd://{}?timeout=1s", proxy.endpoint())).await?;
@@ -87,7 +87,7 @@ async fn http_server(status: u16, grpc_status: Option<u16>) -> Result<(String, A
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     for status in [403, 404, 500] {
         let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
         let (wrong, answers) = http_server(status, None).await?;
@@ -119,7 +119,7 @@ async fn an_http_error_from_one_endpoint_is_not_fatal() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn the_refusal_of_one_endpoint_is_not_fatal_while_the_other_is_away() -> Result<()> {
     const PERMISSION_DENIED: u16 = 7;
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let (refusing, answers) = http_server(200, Some(PERMISSION_DENIED)).await?;
     let leader = connect(&etcd, "ttl=10s").await?;
@@ -163,7 +163,7 @@ async fn a_web_server_in_place_of_etcd_is_named_as_such() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leadership_survives_the_removal_of_a_member() -> Result<()> {
-    let Some(etcd) = three().await? else { return Ok(()) };
+    let etcd = three().await?;
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     // Remove the server that the client tries first.
@@ -183,9 +183,7 @@ async fn a_leadership_survives_the_removal_of_a_member() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn a_full_database_is_reported_with_advice() -> Result<()> {
     let options = EtcdOptions::new().flag("--quota-backend-bytes=1");
-    let Some(etcd) = start_with(options).await? else {
-        return Ok(());
-    };
+    let etcd = start_with(options).await?;
     let coordinator = connect(&etcd, "timeout=5s").await?;
     let error = coordinator.elector("billing")?.campaign(candidate("w-1")).await.unwrap_err();
     assert!(error.is_retryable() && error.to_string().contains("compact, defragment"), "{error}");
@@ -194,7 +192,7 @@ async fn a_full_database_is_reported_with_advice() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_to_a_hung_server_time_out() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=20s&timeout=3s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     etcd.pause(0)?;
@@ -212,7 +210,7 @@ async fn requests_to_a_hung_server_time_out() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leadership_survives_a_server_restart() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let waiter = spawn_campaign(&coordinator.elector("billing")?, "waiter");
@@ -227,7 +225,7 @@ async fn a_leadership_survives_a_server_restart() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
-    let Some(etcd) = three().await? else { return Ok(()) };
+    let etcd = three().await?;
     // The waiter's first requests may still be in flight when the server dies, and must outlast etcd's
     // election.
     let coordinator = connect(&etcd, "ttl=10s&timeout=9s").await?;
@@ -252,7 +250,7 @@ async fn leaderships_survive_a_crash_of_the_etcd_leader() -> Result<()> {
 /// total timeout. The attempt on the hung server must still leave time to try another server.
 #[tokio::test(flavor = "multi_thread")]
 async fn connect_and_close_succeed_when_the_first_server_hangs() -> Result<()> {
-    let Some(etcd) = three().await? else { return Ok(()) };
+    let etcd = three().await?;
     // Pause a follower, to avoid waiting for a leader election in etcd.
     let leader = etcd.leader().await?;
     let mut servers = [0, 1, 2];
@@ -269,7 +267,7 @@ async fn connect_and_close_succeed_when_the_first_server_hangs() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leadership_survives_a_hang_of_any_one_server() -> Result<()> {
-    let Some(etcd) = three().await? else { return Ok(()) };
+    let etcd = three().await?;
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     for server in 0..3 {

@@ -9,7 +9,6 @@ use election_core::{Candidate, Coordinator, Elector, Error, LeaderEvent, LeaderE
 use election_etcd::Config;
 use futures::StreamExt;
 use testkit::etcd::{Etcd, EtcdOptions};
-use testkit::need::{self, Tool};
 use testkit::proxy::Proxy;
 
 /// The timeout for anything that a test waits for. It is far above the expected duration.
@@ -24,20 +23,19 @@ pub(crate) fn log() {
     let _ = tracing_subscriber::fmt().with_env_filter(filter).with_test_writer().try_init();
 }
 
-/// Starts etcd servers and enables [`log`] output. Returns `None` if etcd is not installed, which is a
-/// failure in CI.
-pub(crate) async fn start_with(options: EtcdOptions) -> Result<Option<Etcd>> {
+/// Starts etcd servers and enables [`log`] output.
+pub(crate) async fn start_with(options: EtcdOptions) -> Result<Etcd> {
     log();
-    Ok(if need::has(Tool::Etcd) { Some(Etcd::start(options).await?) } else { None })
+    Etcd::start(options).await
 }
 
 /// Like [`start_with`], for one server with default settings.
-pub(crate) async fn single() -> Result<Option<Etcd>> {
+pub(crate) async fn single() -> Result<Etcd> {
     start_with(EtcdOptions::new()).await
 }
 
 /// Like [`single`], with three servers.
-pub(crate) async fn three() -> Result<Option<Etcd>> {
+pub(crate) async fn three() -> Result<Etcd> {
     start_with(EtcdOptions::new().nodes(3)).await
 }
 

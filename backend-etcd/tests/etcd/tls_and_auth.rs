@@ -33,7 +33,7 @@ fn tls_files(ca: &Path, client: &Certificates) -> String {
 #[tokio::test(flavor = "multi_thread")]
 async fn mutual_tls() -> Result<()> {
     let certificates = Certificates::new("worker")?;
-    let Some(etcd) = start_with(EtcdOptions::new().tls(&certificates)).await? else { return Ok(()) };
+    let etcd = start_with(EtcdOptions::new().tls(&certificates)).await?;
     let host = &etcd.endpoints()[0];
     let files = tls_files(&certificates.authority(), &certificates);
     let coordinator = connect_to(&format!("etcds://{host}?{files}")).await?;
@@ -71,7 +71,7 @@ async fn mutual_tls() -> Result<()> {
         assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains(&says), "{error}");
     }
     // Connect without TLS to a TLS port, and with TLS to a plaintext port.
-    let Some(plain) = single().await? else { return Ok(()) };
+    let plain = single().await?;
     for url in
         [format!("etcd://{host}?timeout=5s"), format!("etcds://{}?timeout=5s&{files}", plain.endpoints()[0])]
     {
@@ -113,7 +113,7 @@ async fn a_server_with_an_expired_certificate_is_skipped_or_reported() -> Result
         .tls(&certificates)
         .flag_of(0, format!("--cert-file={}", certificate.display()))
         .flag_of(0, format!("--key-file={}", key.display()));
-    let Some(etcd) = start_with(options).await? else { return Ok(()) };
+    let etcd = start_with(options).await?;
     let files = tls_files(&ca, &certificates);
     let all = connect_to(&format!("etcds://{}?{files}", etcd.authority())).await?;
     win(&all, "billing", "w-1").await?.resign().await?;
@@ -136,7 +136,7 @@ async fn an_observation_ends_when_the_servers_certificate_expires() -> Result<()
     let certificates = Certificates::new("worker")?;
     let folder = WorkDir::new("expired-")?;
     let [certificate, key, ca] = expired(folder.path(), &certificates)?;
-    let Some(etcd) = start_with(EtcdOptions::new().tls(&certificates)).await? else { return Ok(()) };
+    let etcd = start_with(EtcdOptions::new().tls(&certificates)).await?;
     let endpoint = &etcd.endpoints()[0];
     let files = tls_files(&ca, &certificates);
     let url = format!("etcds://{endpoint}?{files}");
@@ -156,7 +156,7 @@ async fn an_observation_ends_when_the_servers_certificate_expires() -> Result<()
 
 #[tokio::test(flavor = "multi_thread")]
 async fn passwords_and_permissions() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let admin = etcd.admin().await?;
     admin.add_user("worker", "s3cret+", "/election/").await?;
     admin.add_user("narrow", "s3cret", "/elsewhere/").await?;
@@ -197,7 +197,7 @@ async fn passwords_and_permissions() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn campaigns_succeed_while_users_are_added() -> Result<()> {
-    let Some(etcd) = with_worker("/election/").await? else { return Ok(()) };
+    let etcd = with_worker("/election/").await?;
     let url = format!("etcd://worker:s3cret@{}?ttl=10s&timeout=30s", etcd.endpoints()[0]);
     let coordinator = connect_to(&url).await?;
     let root = etcd.admin_as("root", "root").await?;
@@ -225,10 +225,10 @@ async fn enable_auth_for_worker(etcd: &Etcd, prefix: &str) -> Result<()> {
 }
 
 /// Like [`single`], followed by [`enable_auth_for_worker`].
-async fn with_worker(prefix: &str) -> Result<Option<Etcd>> {
-    let Some(etcd) = single().await? else { return Ok(None) };
+async fn with_worker(prefix: &str) -> Result<Etcd> {
+    let etcd = single().await?;
     enable_auth_for_worker(&etcd, prefix).await?;
-    Ok(Some(etcd))
+    Ok(etcd)
 }
 
 /// Connects as `root`, for permission changes that testkit's admin client does not support.
@@ -239,7 +239,7 @@ async fn root(etcd: &Etcd) -> Result<Client> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_revoked_permission_ends_only_the_affected_leadership() -> Result<()> {
-    let Some(etcd) = with_worker("/election/e-").await? else { return Ok(()) };
+    let etcd = with_worker("/election/e-").await?;
     let mut auth = root(&etcd).await?.auth_client();
     let billing = "/election/billing/";
     auth.role_grant_permission("worker", Permission::read_write(billing).with_prefix()).await?;
@@ -269,10 +269,8 @@ fn follow_advice(etcd: &Etcd, error: &Error) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_permission_for_one_election_suffices_to_campaign_and_errors_name_the_others() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
-    if !need::has(Tool::Etcdctl) {
-        return Ok(());
-    }
+    let etcd = single().await?;
+    need::require(Tool::Etcdctl)?;
     enable_auth_for_worker(&etcd, "/election/billing/").await?;
     let url = format!("etcd://worker:s3cret@{}?{LONG_TIMEOUTS}", etcd.endpoints()[0]);
     let coordinator = connect_to(&url).await?;
@@ -349,7 +347,7 @@ async fn a_new_login_uses_the_new_password() -> Result<()> {
     let jwt = concat!("jwt,sign-method=HS256,priv-key=", env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     for (token, breaks) in [("simple", false), ("simple", true), (jwt, false), (jwt, true)] {
         let options = EtcdOptions::new().flag(format!("--auth-token={token}"));
-        let Some(etcd) = start_with(options).await? else { return Ok(()) };
+        let etcd = start_with(options).await?;
         enable_auth_for_worker(&etcd, "/election/").await?;
         let file = etcd.folder().join("password");
         fs::write(&file, "s3cret\n")?;
@@ -374,7 +372,7 @@ async fn a_new_login_uses_the_new_password() -> Result<()> {
 async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
     let old = Certificates::new("worker")?;
     let new = Certificates::new("worker")?;
-    let Some(etcd) = start_with(EtcdOptions::new().tls(&old)).await? else { return Ok(()) };
+    let etcd = start_with(EtcdOptions::new().tls(&old)).await?;
     // Cover each kind of `Credential`: the CA is a fixed value, the certificate a file, and the key a
     // callback.
     let both = Credential::new([fs::read(old.authority())?, fs::read(new.authority())?].concat());
@@ -400,7 +398,7 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_failing_callback_spares_a_client_that_works_and_is_no_refusal() -> Result<()> {
-    let Some(etcd) = with_worker("/election/").await? else { return Ok(()) };
+    let etcd = with_worker("/election/").await?;
     let file = etcd.folder().join("password");
     fs::write(&file, "s3cret")?;
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
@@ -424,14 +422,14 @@ async fn a_failing_callback_spares_a_client_that_works_and_is_no_refusal() -> Re
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_applications_client_is_used_with_its_own_credentials() -> Result<()> {
-    let Some(etcd) = with_worker("/election/").await? else { return Ok(()) };
+    let etcd = with_worker("/election/").await?;
     let coordinator = Coordinator::connect(Config::default().with_client(root(&etcd).await?)).await?;
     Ok(win(&coordinator, "billing", "w-1").await?.resign().await?)
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observation_outlasts_a_changed_password_with_few_login_attempts() -> Result<()> {
-    let Some(etcd) = with_worker("/election/").await? else { return Ok(()) };
+    let etcd = with_worker("/election/").await?;
     let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
     let coordinator = connect_to(&format!("etcd://worker:s3cret@{}", proxy.endpoint())).await?;
     let mut events = coordinator.elector("billing")?.observe();
@@ -453,7 +451,7 @@ async fn an_observation_outlasts_a_changed_password_with_few_login_attempts() ->
 /// Each denied watch is tried five times, and each attempt reopens the stream that all watches share.
 #[tokio::test(flavor = "multi_thread")]
 async fn denied_watches_do_not_starve_the_others() -> Result<()> {
-    let Some(etcd) = with_worker("/election/e-").await? else { return Ok(()) };
+    let etcd = with_worker("/election/e-").await?;
     let mut auth = root(&etcd).await?.auth_client();
     let revoked = "/election/r-";
     auth.role_grant_permission("worker", Permission::read_write(revoked).with_prefix()).await?;
@@ -497,10 +495,7 @@ async fn denied_watches_do_not_starve_the_others() -> Result<()> {
 /// etcd's gRPC proxy assigns its own watch ids, so the backend cannot route events to their watchers.
 #[tokio::test(flavor = "multi_thread")]
 async fn waiting_and_observing_through_a_grpc_proxy_fail() -> Result<()> {
-    if !need::has(Tool::OldestEtcd) {
-        return Ok(());
-    }
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let port = Port::lease()?;
     let mut program = Command::new("etcd");
     program.args(["grpc-proxy", "start", "--endpoints", &etcd.endpoints()[0]]);
@@ -528,7 +523,7 @@ fn a_coordinator_outlives_the_runtime_that_created_it() -> Result<()> {
     let servers = servers?;
     let first = first?;
     let second = second?;
-    let Some(etcd) = servers.block_on(single())? else { return Ok(()) };
+    let etcd = servers.block_on(single())?;
     let (coordinator, leadership) = first.block_on(async {
         let url = format!("etcd://{}?ttl=60s&timeout=15s", etcd.endpoints()[0]);
         let coordinator = connect_to(&url).await?;
@@ -555,7 +550,7 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
     // Every change to etcd's users or roles makes existing JWTs stale. Any file can serve as the signing key.
     let key = concat!(env!("CARGO_MANIFEST_DIR"), "/Cargo.toml");
     let token = format!("--auth-token=jwt,sign-method=HS256,priv-key={key}");
-    let Some(etcd) = start_with(EtcdOptions::new().flag(token)).await? else { return Ok(()) };
+    let etcd = start_with(EtcdOptions::new().flag(token)).await?;
     enable_auth_for_worker(&etcd, "/election/").await?;
     let mut auth = root(&etcd).await?.auth_client();
     let url = format!("etcd://worker:s3cret@{}?ttl=60s&timeout=10s", etcd.endpoints()[0]);
@@ -573,16 +568,13 @@ async fn requests_with_a_stale_auth_token_share_one_login() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn authentication_is_switched_on_and_off_without_an_outage() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     switch_authentication(etcd).await
 }
 
 /// etcd 3.4 grants leases without a login, and rejects auth tokens while authentication is off.
 #[tokio::test(flavor = "multi_thread")]
 async fn on_the_oldest_etcd_authentication_is_switched_without_an_outage() -> Result<()> {
-    if !need::has(Tool::OldestEtcd) {
-        return Ok(());
-    }
     switch_authentication(Etcd::start(EtcdOptions::new().oldest()).await?).await
 }
 
@@ -618,7 +610,7 @@ async fn switch_authentication(etcd: Etcd) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_password_that_turns_out_to_be_wrong_is_tried_with_a_pause() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator =
         connect_to(&format!("etcd://worker:wrong@{}?ttl=2s&timeout=15s", etcd.endpoints()[0])).await?;
     let elector = coordinator.elector("billing")?;

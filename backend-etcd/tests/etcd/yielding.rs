@@ -23,7 +23,7 @@ async fn transfer(operator: &Coordinator, leadership: Leadership, next: &Coordin
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_leaves_no_key_and_no_watch() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let worker = connect(&etcd, LONG_TIMEOUTS).await?;
     let operator = connect(&etcd, "ttl=300s&timeout=15s").await?;
     let leadership = win(&worker, "billing", "w-1").await?;
@@ -40,7 +40,7 @@ async fn a_transfer_leaves_no_key_and_no_watch() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn requests_arrive_after_an_outage_and_a_compaction() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let (proxy, worker) = proxied(&etcd, LONG_TIMEOUTS).await?;
     let operator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&worker, "billing", "w-1").await?;
@@ -56,7 +56,7 @@ async fn requests_arrive_after_an_outage_and_a_compaction() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_record_without_a_mailbox_keeps_its_place_and_is_not_asked() -> Result<()> {
-    let Some(etcd) = single().await? else { return Ok(()) };
+    let etcd = single().await?;
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
     etcd.admin().await?.put("/election/billing/694d8e0d-0123456789abcdef-deaf", b"").await?;

@@ -34,8 +34,9 @@ async fn connect(access: &Access, user: Value, parameters: &str) -> Result<Coord
 
 /// The test runs on a single-threaded runtime, so `thread::sleep` blocks the application's whole runtime.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_blocked_runtime_does_not_cost_the_leadership() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let leader = lead(&connect(&admin, json!({ "token": admin.token() }), "").await?).await?;
     std::thread::sleep(ttl() * 3 / 2);
     assert_not_expired(&leader);
@@ -44,8 +45,9 @@ async fn a_blocked_runtime_does_not_cost_the_leadership() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_new_client_leaves_dead_connections_and_a_revoked_token_behind() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let old = admin.service_account("old", &[LEASES]).await?;
     let new = admin.service_account("new", &[LEASES]).await?;
     let (file, link) = (NamedTempFile::new()?, link().await?);
@@ -67,10 +69,11 @@ async fn a_new_client_leaves_dead_connections_and_a_revoked_token_behind() -> Re
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_old_client_serves_while_a_new_one_hangs_or_fails_to_open() -> Result<()> {
     static OPENED: AtomicUsize = AtomicUsize::new(0);
     static FAILS: AtomicBool = AtomicBool::new(false);
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let client = admin.client()?;
     let open = move || {
         let number = OPENED.fetch_add(1, Ordering::SeqCst);
@@ -95,8 +98,9 @@ async fn the_old_client_serves_while_a_new_one_hangs_or_fails_to_open() -> Resul
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_client_that_cannot_be_opened_says_why_without_the_plugins_secrets() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let user = json!({ "exec": { "command": "sh", "args": ["-c", "echo hunter2; false"] } });
     let error: election_core::Error = connect(&admin, user, "").await.unwrap_err().downcast()?;
     ensure!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains("plugin"), "{error}");

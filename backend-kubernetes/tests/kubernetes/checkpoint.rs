@@ -15,8 +15,9 @@ use crate::tap::{Hold, Tap};
 const LOST_SAVE: &str = "SAFETY BROKEN: an acknowledged save was lost";
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: measures resource use"]
 async fn a_save_is_one_write_and_a_load_is_one_read() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let tap = Tap::connect(&admin, LONG).await?;
     let leader = lead(&tap.coordinator).await?;
     tap.sends(1, |exchange| exchange.verb == "watch").await?;
@@ -32,7 +33,7 @@ async fn a_save_is_one_write_and_a_load_is_one_read() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_save_that_arrives_late_does_not_replace_a_later_one() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let tap = Tap::connect(&admin, LONG).await?;
     let leader = lead(&tap.coordinator).await?;
     let gate = tap.hold(Hold::NextRequest).await;
@@ -51,7 +52,7 @@ async fn a_save_that_arrives_late_does_not_replace_a_later_one() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_has_not_heard_of_its_successor_saves_nothing() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let first = Tap::connect(&admin, "ttl=30m&timeout=30m").await?;
     first.hang_watches();
     let leader = lead(&first.coordinator).await?;
@@ -64,13 +65,14 @@ async fn a_leader_that_has_not_heard_of_its_successor_saves_nothing() -> Result<
     let saved = leader.save_checkpoint("deposed").await;
     let found = successor.load_checkpoint().await?;
     ensure!(found.value == "successor", "SAFETY BROKEN: {found:?}");
-    assert_eq!(saved.map_err(|error| error.kind()), Err(ErrorKind::NotLeader));
+    assert_eq!(saved.expect_err("SAFETY BROKEN: a deposed leader has saved").kind(), ErrorKind::NotLeader);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: generates heavy load"]
 async fn saves_in_a_tight_loop_leave_room_for_renewals_and_for_slower_processes() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let first = connect(&admin, "").await?;
     let second = Tap::connect(&admin, "").await?;
     // With this delay, the second process loses every race against a save.
@@ -97,7 +99,7 @@ async fn saves_in_a_tight_loop_leave_room_for_renewals_and_for_slower_processes(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_checkpoint_is_an_error_and_a_deleted_one_cannot_be_known() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let coordinator = connect(&admin, LONG).await?;
     let leader = lead(&coordinator).await?;
     patch(&admin, json!({ "metadata": { "annotations": { "election/checkpoint": "{" } } })).await?;
@@ -115,7 +117,7 @@ async fn a_damaged_checkpoint_is_an_error_and_a_deleted_one_cannot_be_known() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_observer_may_read_the_checkpoint_but_not_remove_it() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let leader = lead(&connect(&admin.service_account("candidate", &[LEASES]).await?, LONG).await?).await?;
     leader.save_checkpoint("saved").await?;
     leader.resign().await?;
@@ -132,7 +134,7 @@ async fn an_observer_may_read_the_checkpoint_but_not_remove_it() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removal_spares_the_save_of_a_leader_that_came_and_went_meanwhile() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let coordinator = connect(&admin, LONG).await?;
     let run = async |value: &'static str| {
         let leader = lead(&coordinator).await?;
@@ -155,7 +157,7 @@ async fn a_removal_spares_the_save_of_a_leader_that_came_and_went_meanwhile() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_removal_that_crashed_waiters_prevent_names_a_remedy() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let coordinator = connect(&admin, LONG).await?;
     let leader = lead(&coordinator).await?;
     leader.save_checkpoint("saved").await?;
@@ -171,7 +173,7 @@ async fn a_removal_that_crashed_waiters_prevent_names_a_remedy() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_checkpoint_can_be_removed_after_the_last_leader_has_crashed() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = link().await?;
     let leader = lead(&connect(&admin.at(&link.endpoint()), "").await?).await?;
     leader.save_checkpoint("saved").await?;

@@ -10,8 +10,9 @@ use crate::tap::Tap;
 
 /// With the default TTL, one request per TTL amounts to four requests per minute.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: measures resource use"]
 async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let connect = || Tap::connect(&admin, "");
     let (first, second, third, watching) = tokio::try_join!(connect(), connect(), connect(), connect())?;
     let (leader, next) = lead_and_queue(&first.coordinator, &second.coordinator).await?;
@@ -40,8 +41,9 @@ async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: measures resource use"]
 async fn a_handover_is_two_writes_and_no_read() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let first = Tap::connect(&admin, LONG).await?;
     let second = Tap::connect(&admin, LONG).await?;
     let (leader, next) = lead_and_queue(&first.coordinator, &second.coordinator).await?;
@@ -59,8 +61,9 @@ async fn a_handover_is_two_writes_and_no_read() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: measures resource use"]
 async fn a_process_has_one_watch_for_all_its_elections() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let tap = Tap::connect(&admin, LONG).await?;
     let mut leaders = Vec::new();
     for number in 0..20 {

@@ -33,7 +33,7 @@ fn odd_leases() -> [(&'static str, Value, Value); 6] {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn odd_leases_are_read_and_harm_no_other_election() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let (client, requests) = (admin.client()?, Request::new(leases(&admin)?.resource_url()));
     let leading = connect(&admin, LONG).await?;
     let leader = lead(&leading).await?;

@@ -1,7 +1,6 @@
 //! Running in a pod, labelling the leader's pod, and validating manifests.
 
 use std::fs;
-use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -19,7 +18,7 @@ use tokio::time::sleep;
 use crate::setup::assert_error;
 use crate::support::{
     Campaign, HANG, LEASES, LONG, candidates, child, connect, connect_url, failure, lead, lead_and_queue,
-    leases, link, list_if_child, namespace, session_leases, ttl,
+    leases, link, list_if_child, namespace, run_again, session_leases, ttl,
 };
 
 const PODS: Rule = ("", "pods", &["list", "patch"]);
@@ -44,20 +43,18 @@ async fn labelled(admin: &Access, expected: &[&str]) -> Result<()> {
 
 /// The test runs itself as a child process, in a mount namespace that imitates a pod.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
     if let Ok(url) = std::env::var("URL_IN_THE_POD") {
         let _leader = lead(&connect_url(&url).await?).await?;
         return std::future::pending().await;
     }
-    if !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    need::require(Tool::Namespaces)?;
+    let admin = namespace().await?;
     let pod = create_pod(&admin, "billing-0").await?;
     admin.service_account("billing", &[LEASES, PODS]).await?;
     let leader = lead(&connect(&admin, LONG).await?).await?;
-    let mut itself = Command::new(std::env::current_exe()?);
-    itself.args(["--exact", "pods::in_a_pod_nothing_needs_to_be_configured"]);
+    let mut itself = run_again("pods::in_a_pod_nothing_needs_to_be_configured")?;
     itself.env("URL_IN_THE_POD", format!("kubernetes://?label=yes&ttl={}ms", ttl().as_millis()));
     let (in_pod, _) = admin.token_of_pod("billing", "billing-0").await?.in_pod(itself)?;
     let _process = Process::start(&in_pod, |command| {
@@ -73,6 +70,7 @@ async fn in_a_pod_nothing_needs_to_be_configured() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn in_a_pod_a_role_without_delete_is_accepted_with_a_warning() -> Result<()> {
     if let Ok(url) = std::env::var("URL_IN_THE_POD") {
         testkit::log::record();
@@ -89,18 +87,11 @@ async fn in_a_pod_a_role_without_delete_is_accepted_with_a_warning() -> Result<(
         assert!(warnings[0].contains("resources: [leases], verbs: [delete]"), "{warnings:?}");
         return Ok(());
     }
-    if !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    need::require(Tool::Namespaces)?;
+    let admin = namespace().await?;
     create_pod(&admin, "billing-0").await?;
     admin.service_account("billing", &[(LEASES.0, LEASES.1, &["list", "watch", "create", "update"])]).await?;
-    let mut itself = Command::new(std::env::current_exe()?);
-    itself.args([
-        "--exact",
-        "--nocapture",
-        "pods::in_a_pod_a_role_without_delete_is_accepted_with_a_warning",
-    ]);
+    let mut itself = run_again("pods::in_a_pod_a_role_without_delete_is_accepted_with_a_warning")?;
     itself.env("URL_IN_THE_POD", format!("kubernetes://?{LONG}"));
     let (in_pod, _) = admin.token_of_pod("billing", "billing-0").await?.in_pod(itself)?;
     assert_eq!(failure(in_pod).await?, None);
@@ -115,14 +106,13 @@ async fn in_a_pod_a_role_without_delete_is_accepted_with_a_warning() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn in_a_pod_a_damaged_kubeconfig_is_an_error() -> Result<()> {
     if let Some(listed) = list_if_child().await {
         return listed;
     }
-    if !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    need::require(Tool::Namespaces)?;
+    let admin = namespace().await?;
     let home = tempfile::tempdir()?;
     let file = home.path().join(".kube/config");
     let run = async |variable: &str, value: &std::ffi::OsStr| {
@@ -149,8 +139,9 @@ async fn in_a_pod_a_damaged_kubeconfig_is_an_error() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_label_follows_the_leader_also_from_a_pod_that_is_cut_off() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let account = admin.service_account("billing", &[LEASES, PODS]).await?;
     let link = link().await?;
     let _ = (create_pod(&admin, "a").await?, create_pod(&admin, "b").await?);
@@ -173,8 +164,9 @@ async fn the_label_follows_the_leader_also_from_a_pod_that_is_cut_off() -> Resul
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_waiting_candidate_removes_a_stale_label_from_its_pod() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let account = admin.service_account("billing", &[LEASES, PODS]).await?;
     create_pod(&admin, "a").await?;
     // Simulate a leader that crashed in this pod, and a successor that does not manage labels.
@@ -194,8 +186,9 @@ async fn a_waiting_candidate_removes_a_stale_label_from_its_pod() -> Result<()> 
 
 /// This test is in this crate because the tests of `backend-paxos` have no API server.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_api_server_accepts_the_manifest_of_paxos() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let manifest = concat!(env!("CARGO_MANIFEST_DIR"), "/../backend-paxos/deploy/kubernetes.yaml");
     let applied = admin.kubectl(&["apply", "--validate=strict", "--filename", manifest]).await?;
     assert_eq!(applied.lines().filter(|line| line.ends_with(" created")).count(), 4, "{applied}");

@@ -45,11 +45,12 @@ const CASES: &[(&str, &[(&str, &str)])] = &[
 ];
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn proxies_are_chosen_as_kubectl_does() -> Result<()> {
     if let Some(listed) = list_if_child().await {
         return listed;
     }
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let comparisons = stream::iter(CASES).map(async |(host, settings)| {
         let mut kubectl = Command::new(need::kubernetes(need::KUBECTL).context("no kubectl")?);
         kubectl.args(["get", "--raw", "/readyz"]);

@@ -46,7 +46,7 @@ async fn takes_over_at_once(admin: &Access, coordinator: &Coordinator, dead: &Le
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_process_that_watches_a_queue_times_the_holders_of_all_leases() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = link().await?;
     let leader = lead(&connect(&admin.at(&link.endpoint()), "").await?).await?;
     let member = connect(&admin, "").await?;
@@ -63,7 +63,7 @@ async fn a_process_that_watches_a_queue_times_the_holders_of_all_leases() -> Res
 /// Simulates a shard's owner dying together with the member that was next in line for the shard.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_member_of_a_group_times_the_waiters_of_all_leases() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = link().await?;
     let owner = connect(&admin.at(&link.endpoint()), "").await?;
     let heir = connect(&admin.at(&link.endpoint()), "").await?;
@@ -89,7 +89,7 @@ async fn a_member_of_a_group_times_the_waiters_of_all_leases() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn repeated_lists_of_leaders_time_a_holder_and_a_later_campaign_uses_that() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = link().await?;
     let leader = lead(&connect(&admin.at(&link.endpoint()), "").await?).await?;
     let coordinator = connect(&admin, "").await?;
@@ -104,7 +104,7 @@ async fn repeated_lists_of_leaders_time_a_holder_and_a_later_campaign_uses_that(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_old_timer_does_not_count_against_a_holder_that_has_renewed_since() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let leader = lead(&connect(&admin, "").await?).await?;
     // The second process remembers the first renewal that it sees for much longer than the leader's TTL. Its
     // watch hangs, so it sees no later renewal.
@@ -120,7 +120,7 @@ async fn an_old_timer_does_not_count_against_a_holder_that_has_renewed_since() -
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_watcher_that_may_only_read_notices_that_all_candidates_have_died() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = link().await?;
     let first = connect(&admin.at(&link.endpoint()), "").await?;
     let second = connect(&admin.at(&link.endpoint()), "").await?;
@@ -135,7 +135,7 @@ async fn a_watcher_that_may_only_read_notices_that_all_candidates_have_died() ->
 
 #[tokio::test(flavor = "multi_thread")]
 async fn elections_are_listed_by_their_own_names() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let coordinator = connect(&admin, LONG).await?;
     let _leader = Campaign::in_election(&coordinator, "Billing_EU", Vec::new()).wins().await?;
     let retired = Campaign::in_election(&coordinator, "Billing_US", Vec::new()).wins().await?;
@@ -150,7 +150,7 @@ async fn elections_are_listed_by_their_own_names() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_transfer_needs_no_other_rights_and_leaves_no_lease() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let account = admin.service_account("candidate", &[LEASES]).await?;
     let first = connect(&account, LONG).await?;
     let second = connect(&account, LONG).await?;
@@ -172,7 +172,7 @@ async fn a_transfer_needs_no_other_rights_and_leaves_no_lease() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_lock_of_a_transfer_goes_with_its_session() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let candidates = connect(&admin, LONG).await?;
     let operator = connect(&admin, &format!("{LONG}&margin=10ms")).await?;
     let (leader, _next) = lead_and_queue(&candidates, &candidates).await?;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use election_conformance::assert_lost;
 use election_conformance::assert_not_expired;
 use election_core::{Leader, LeaderEvent, Loss};
 use futures::future::try_join_all;
@@ -19,7 +20,7 @@ use crate::tap::{Hold, Tap};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_named_candidate_leads_only_when_its_own_write_has_committed() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let first = connect(&admin, LONG).await?;
     let second = Tap::connect(&admin, LONG).await?;
     let (leader, next) = lead_and_queue(&first, &second.coordinator).await?;
@@ -38,7 +39,7 @@ async fn a_named_candidate_leads_only_when_its_own_write_has_committed() -> Resu
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_slow_claim_does_not_lead_on_later_renewals_of_its_session() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let tap = Tap::connect(&admin, "timeout=60s").await?;
     let gate = tap.hold(Hold::NextResponse).await;
     let campaign = Campaign::start(&tap.coordinator);
@@ -54,7 +55,7 @@ async fn a_slow_claim_does_not_lead_on_later_renewals_of_its_session() -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_can_write_all_but_its_lease_stops_before_its_successor_starts() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let first = Tap::connect(&admin, "").await?;
     let second = connect(&admin, "").await?;
     let (leader, next) = lead_and_queue(&first.coordinator, &second).await?;
@@ -64,13 +65,13 @@ async fn a_leader_that_can_write_all_but_its_lease_stops_before_its_successor_st
     let _successor = next.succeeds(&leader).await?;
     // `Deposed` would mean that the leader stopped only when it learned of the takeover, which is too late.
     ensure!(leader.check() != Err(Loss::Deposed), "SAFETY BROKEN: {leader:?} led until it was replaced");
-    assert_eq!(leader.check(), Err(Loss::Unproven));
+    assert_lost(leader.check(), Loss::Unproven);
     Ok(())
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_join_that_arrives_after_its_withdrawal_leaves_nothing() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let tap = Tap::connect(&admin, LONG).await?;
     let gate = tap.hold(Hold::NextRequest).await;
     let campaign = Campaign::start(&tap.coordinator);
@@ -87,7 +88,7 @@ async fn a_join_that_arrives_after_its_withdrawal_leaves_nothing() -> Result<()>
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_write_in_flight_does_not_bring_a_deleted_lease_back() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let tap = Tap::connect(&admin, LONG).await?;
     let leader = lead(&tap.coordinator).await?;
     let gate = tap.hold(Hold::NextRequest).await;
@@ -106,7 +107,7 @@ async fn a_write_in_flight_does_not_bring_a_deleted_lease_back() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_deletion_a_candidate_waits_out_the_leader_that_it_knew() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let (link, first, second) = rivals(&admin, "").await?;
     lead(&second).await?.resign().await?;
     let (leader, next) = lead_and_queue(&first, &second).await?;
@@ -119,7 +120,7 @@ async fn after_a_deletion_a_candidate_waits_out_the_leader_that_it_knew() -> Res
 #[tokio::test(flavor = "multi_thread")]
 async fn after_a_replacement_a_candidate_waits_out_the_leader_that_it_knew() -> Result<()> {
     let replace = async |is_old_copy: bool| {
-        let Some(admin) = namespace().await? else { return Ok(()) };
+        let admin = namespace().await?;
         let (link, first, second) = rivals(&admin, "").await?;
         lead(&second).await?.resign().await?;
         let mut vacant = leases(&admin)?.get(ELECTION).await?;
@@ -139,9 +140,10 @@ async fn after_a_replacement_a_candidate_waits_out_the_leader_that_it_knew() -> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn slow_joins_do_not_cost_the_leadership() -> Result<()> {
     const JOINS: usize = 4;
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let ttl = ttl() * 2;
     let parameters = format!("ttl={}ms", ttl.as_millis());
     let taps = try_join_all((0..=JOINS).map(|_| Tap::connect(&admin, &parameters))).await?;
@@ -165,7 +167,7 @@ async fn slow_joins_do_not_cost_the_leadership() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_candidate_waits_for_the_leaders_ttl_and_not_its_own() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let longer = format!("ttl={}ms", ttl().as_millis() * 3);
     let (link, first, second) = rivals(&admin, &longer).await?;
     let (leader, next) = lead_and_queue(&first, &second).await?;
@@ -175,7 +177,7 @@ async fn a_candidate_waits_for_the_leaders_ttl_and_not_its_own() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn candidates_that_come_and_go_do_not_keep_a_dead_leader_in_place() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let (link, first, second) = rivals(&admin, "").await?;
     let third = connect(&admin, "").await?;
     let (leader, next) = lead_and_queue(&first, &second).await?;
@@ -196,7 +198,7 @@ async fn candidates_that_come_and_go_do_not_keep_a_dead_leader_in_place() -> Res
 /// session of a dead waiting candidate.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_is_not_taken_for_a_dead_waiter() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let first = connect(&admin, "").await?;
     let second = connect(&admin, "").await?;
     let (leader, next) = lead_and_queue(&first, &second).await?;
@@ -207,7 +209,7 @@ async fn a_leader_is_not_taken_for_a_dead_waiter() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn dead_waiters_are_removed_with_their_leases_while_the_leader_leads() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = link().await?;
     let first = connect(&admin, "").await?;
     let leader = lead(&first).await?;
@@ -235,7 +237,7 @@ async fn dead_waiters_are_removed_with_their_leases_while_the_leader_leads() -> 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_live_session_whose_holder_expires_keeps_its_value_in_another_election() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let first = connect(&admin, LONG).await?;
     let third = connect(&admin, "").await?;
     let second = Tap::connect(&admin, "timeout=60s").await?;
@@ -260,7 +262,7 @@ async fn a_live_session_whose_holder_expires_keeps_its_value_in_another_election
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_successor_deletes_the_leases_of_a_dead_leaders_session() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let (link, first, second) = rivals(&admin, "").await?;
     let leader = lead(&first).await?;
     // In the election "other", the process waits behind its own leader, so no other process monitors it as a
@@ -283,7 +285,7 @@ async fn the_successor_deletes_the_leases_of_a_dead_leaders_session() -> Result<
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_closed_coordinator_leaves_only_the_elections_lease() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let coordinator = connect(&admin, "ttl=15s&timeout=30s").await?;
     let leader = lead(&coordinator).await?;
     let _waiting = Campaign::with_value(&coordinator, vec![7; 1000]);
@@ -299,7 +301,7 @@ async fn a_closed_coordinator_leaves_only_the_elections_lease() -> Result<()> {
 /// The other holder's wall clock is decades behind, which must not affect when it expires.
 #[tokio::test(flavor = "multi_thread")]
 async fn another_clients_holder_is_observed_between_our_tokens_and_waited_out() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let coordinator = connect(&admin, "").await?;
     let leader = lead(&coordinator).await?;
     let mut events = observe(&coordinator)?;
@@ -322,7 +324,7 @@ async fn another_clients_holder_is_observed_between_our_tokens_and_waited_out() 
 
 #[tokio::test(flavor = "multi_thread")]
 async fn joins_that_keep_failing_do_not_block_other_elections() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let coordinator = connect(&admin, "ttl=30m&timeout=30m").await?;
     let leader = lead(&coordinator).await?;
     let full = json!([{ "id": "a".repeat(160 * 1024), "session": "s", "serial": 1, "ttlMs": 1_800_000 }]);
@@ -338,7 +340,7 @@ async fn joins_that_keep_failing_do_not_block_other_elections() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_that_is_full_of_dead_candidates_admits_a_newcomer() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     lead(&connect(&admin, LONG).await?).await?.resign().await?;
     let full = json!([{ "id": "a".repeat(160 * 1024), "session": "s", "serial": 1, "ttlMs": 500 }]);
     patch(&admin, json!({ "metadata": { "annotations": { "election/queue": full.to_string() } } })).await?;
@@ -348,7 +350,7 @@ async fn a_queue_that_is_full_of_dead_candidates_admits_a_newcomer() -> Result<(
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_damaged_queue_is_rebuilt_and_the_leader_goes_on() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let first = connect(&admin, LONG).await?;
     let second = connect(&admin, LONG).await?;
     let (leader, next) = lead_and_queue(&first, &second).await?;

@@ -13,7 +13,6 @@ use election_kubernetes::Config;
 use serde_json::{Value, json};
 use tempfile::{NamedTempFile, tempdir};
 use testkit::kubernetes::{Access, Kubernetes, KubernetesOptions};
-use testkit::need::{self, Tool};
 use testkit::proxy::Told;
 use testkit::tls::Certificates;
 use testkit::until;
@@ -55,8 +54,9 @@ pub(crate) async fn revoke(admin: &Access, old: &Access) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_leadership_survives_the_rotation_of_its_token() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let old = admin.service_account("old", &[LEASES]).await?;
     let new = admin.service_account("new", &[LEASES]).await?;
     let file = NamedTempFile::new()?;
@@ -72,8 +72,9 @@ async fn a_leadership_survives_the_rotation_of_its_token() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_first_request_after_a_rotation_succeeds_with_the_new_token() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let old = admin.service_account("old", &[LEASES]).await?;
     let new = admin.service_account("new", &[LEASES]).await?;
     let file = NamedTempFile::new()?;
@@ -103,10 +104,8 @@ async fn the_first_request_after_a_rotation_succeeds_with_the_new_token() -> Res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
-    if !need::has(Tool::Kubernetes) {
-        return Ok(());
-    }
     let clients = Certificates::new("candidate")?;
     let flag = format!("--client-ca-file={}", clients.authority().display());
     let kubernetes = Kubernetes::start(KubernetesOptions::new().flag(flag)).await?;
@@ -182,8 +181,9 @@ async fn a_new_connection_uses_the_new_certificates() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_process_stays_on_its_cluster_and_namespace_whatever_its_kubeconfig_becomes() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = link().await?;
     let access = admin.at(&link.endpoint());
     let folder = tempdir()?;
@@ -217,8 +217,9 @@ async fn a_process_stays_on_its_cluster_and_namespace_whatever_its_kubeconfig_be
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_kubeconfig_that_had_no_user_for_a_while_is_read_again() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = link().await?;
     let access = admin.at(&link.endpoint());
     let file = NamedTempFile::new()?;

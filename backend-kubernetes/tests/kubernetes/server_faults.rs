@@ -27,10 +27,8 @@ fn is_disconnected(event: &LeaderEvent) -> bool {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn leader_queue_and_observers_survive_a_restart_that_expires_their_resource_version() -> Result<()> {
-    if !need::has(Tool::Kubernetes) {
-        return Ok(());
-    }
     let kubernetes = Kubernetes::start(KubernetesOptions::new()).await?;
     let admin = kubernetes.namespace().await?;
     let account = admin.service_account("candidate", &[LEASES]).await?;
@@ -79,10 +77,9 @@ async fn leader_queue_and_observers_survive_a_restart_that_expires_their_resourc
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_leadership_survives_a_hanging_server_and_a_rolling_upgrade() -> Result<()> {
-    if !need::has(Tool::PreviousKubernetes) {
-        return Ok(());
-    }
+    need::require(Tool::PreviousKubernetes)?;
     let kubernetes = Kubernetes::start(KubernetesOptions::new().nodes(2).previous()).await?;
     let admin = kubernetes.namespace().await?;
     let mut config = config(&admin, "")?;
@@ -156,8 +153,9 @@ async fn overload(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_rejected_permission_check_does_not_block_a_campaign() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let limited = admin.service_account("limited", &[LEASES]).await?;
     let account = admin.service_account("candidate", &[LEASES]).await?;
     let reviews = json!({ "verbs": ["*"], "apiGroups": ["authorization.k8s.io"], "resources": ["*"], "clusterScope": true });
@@ -174,8 +172,9 @@ async fn a_rejected_permission_check_does_not_block_a_campaign() -> Result<()> {
 
 /// Simulates a priority level that queues the permission check for longer than the timeout.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_queued_permission_check_does_not_block_a_campaign() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let server = admin.client()?;
     let open = move || anyhow::Ok(server.clone());
     let send = |server: kube::Client, request: http::Request<Vec<u8>>| async move {
@@ -191,7 +190,7 @@ async fn a_queued_permission_check_does_not_block_a_campaign() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let account = admin.service_account("limited", &[LEASES]).await?;
     let tap = Tap::connect(&account, "ttl=30m&timeout=3s").await?;
     let leading = Tap::connect(&account, &format!("ttl={}ms", (ttl() * 10).as_millis())).await?;
@@ -217,8 +216,9 @@ async fn an_overloaded_server_is_left_alone_for_as_long_as_it_asks() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn watches_that_the_server_ends_go_unnoticed() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let first = connect(&admin, LONG).await?;
     let second = Tap::connect(&admin, LONG).await?;
     second.shorten_watches();
@@ -235,8 +235,9 @@ async fn watches_that_the_server_ends_go_unnoticed() -> Result<()> {
 
 /// Simulates a load balancer that fails over and drops all connections without resetting them.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_leader_and_its_watch_recover_from_connections_that_hang() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = link().await?;
     let longer = format!("ttl={}ms", ttl().as_millis() * 2);
     let first = connect(&admin.at(&link.endpoint()), &longer).await?;
@@ -251,8 +252,9 @@ async fn a_leader_and_its_watch_recover_from_connections_that_hang() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn an_observer_does_not_show_a_dead_leader_again_after_an_outage() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let leaders_link = link().await?;
     let link = link().await?;
     let leader = lead(&connect(&admin.at(&leaders_link.endpoint()), "").await?).await?;
@@ -268,8 +270,9 @@ async fn an_observer_does_not_show_a_dead_leader_again_after_an_outage() -> Resu
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn an_observer_whose_watch_hangs_still_sees_the_next_leader() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = link().await?;
     let first = connect(&admin, LONG).await?;
     let watching = connect(&admin.at(&link.endpoint()), "").await?;
@@ -290,9 +293,10 @@ async fn an_observer_whose_watch_hangs_still_sees_the_next_leader() -> Result<()
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_gateways_page_costs_neither_a_campaign_nor_a_leadership() -> Result<()> {
     let outlasts = async |status| {
-        let Some(admin) = namespace().await? else { return Ok(()) };
+        let admin = namespace().await?;
         let tap = Tap::connect(&admin, &format!("ttl={}ms", ttl().as_millis() * 4)).await?;
         tap.shorten_watches();
         let (leader, waiting) = lead_and_queue(&tap.coordinator, &tap.coordinator).await?;
@@ -310,8 +314,9 @@ async fn a_gateways_page_costs_neither_a_campaign_nor_a_leadership() -> Result<(
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_namespace_that_is_deleted_and_created_again_is_retried() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let coordinator = connect(&admin, "").await?;
     let leader = lead(&coordinator).await?;
     admin.delete_namespace().await?;

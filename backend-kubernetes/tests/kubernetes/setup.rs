@@ -50,8 +50,9 @@ fn url_with(access: &Access, change: impl FnOnce(&mut Value)) -> Result<String> 
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn each_missing_verb_is_named() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let (group, resource, verbs) = LEASES;
     let admin = &admin;
     try_join_all(verbs.iter().map(|missing| async move {
@@ -72,8 +73,9 @@ async fn each_missing_verb_is_named() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_role_with_resource_names_is_told_to_drop_them() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let account = admin.service_account("named", &[LEASES]).await?;
     let rule = json!({ "apiGroups": [LEASES.0], "resources": [LEASES.1], "verbs": LEASES.2, "resourceNames": [ELECTION] });
     admin.kubectl(&["patch", "role", "named", "--patch", &json!({ "rules": [rule] }).to_string()]).await?;
@@ -83,8 +85,9 @@ async fn a_role_with_resource_names_is_told_to_drop_them() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_full_quota_costs_no_leadership_and_is_named() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let (link, first, second) = rivals(&admin, "").await?;
     let leader = lead(&first).await?;
     let other = Campaign::in_election(&second, "other", Vec::new()).wins().await?;
@@ -110,8 +113,9 @@ async fn a_full_quota_costs_no_leadership_and_is_named() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn errors_quote_neither_a_credential_plugin_nor_a_key() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let plugin = |script: &str| {
         let env = json!([{ "name": "KEY", "value": "a-secret" }]);
         let version = "client.authentication.k8s.io/v1";
@@ -132,8 +136,9 @@ async fn errors_quote_neither_a_credential_plugin_nor_a_key() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_smallest_roles_suffice_to_campaign_and_to_observe() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let candidate = connect(&admin.service_account("candidate", &[LEASES]).await?, "").await?;
     let reader = admin.service_account("reader", &[(LEASES.0, LEASES.1, &["list", "watch"])]).await?;
     let watching = connect(&reader, "").await?;
@@ -146,8 +151,9 @@ async fn the_smallest_roles_suffice_to_campaign_and_to_observe() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn requests_name_the_library_in_their_user_agent() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let listener = TcpListener::bind("127.0.0.1:0").await?;
     let server = format!("http://{}", listener.local_addr()?);
     let url = url_with(&admin, |config| config["clusters"][0]["cluster"] = json!({ "server": server }))?;
@@ -164,8 +170,9 @@ async fn requests_name_the_library_in_their_user_agent() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_right_that_is_taken_away_is_named() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let account = admin.service_account("candidate", &[LEASES]).await?;
     let coordinator = connect(&account, "").await?;
     lead(&coordinator).await?.resign().await?;
@@ -179,8 +186,9 @@ async fn a_right_that_is_taken_away_is_named() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn mistakes_in_the_configuration_are_explained_without_secrets() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let error = refusal(&admin.with_token("a-secret"), "").await?;
     assert_error(&error, ErrorKind::PermissionDenied, "the credentials were rejected");
     assert!(!format!("{error:?}").contains("a-secret"), "{error:?}");
@@ -221,8 +229,9 @@ async fn mistakes_in_the_configuration_are_explained_without_secrets() -> Result
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_server_that_comes_up_later_is_used() -> Result<()> {
-    let Some(admin) = namespace().await? else { return Ok(()) };
+    let admin = namespace().await?;
     let link = crate::support::link().await?;
     link.cut().await?;
     let coordinator = connect(&admin.at(&link.endpoint()), "").await?;

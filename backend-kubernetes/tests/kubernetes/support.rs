@@ -13,7 +13,6 @@ use kube::Api;
 use kube::api::{ListParams, Patch, PatchParams};
 use serde_json::Value;
 use testkit::kubernetes::{Access, Kubernetes, Rule};
-use testkit::need::{self, Tool};
 use testkit::proxy::Proxy;
 use testkit::service::slowed;
 use testkit::until;
@@ -39,10 +38,9 @@ pub(crate) fn ttl() -> Duration {
     slowed(Duration::from_secs(3))
 }
 
-/// Creates a namespace on the shared API server, and returns the administrator's access to it. Returns `None`
-/// if kube-apiserver is not installed.
-pub(crate) async fn namespace() -> Result<Option<Access>> {
-    Ok(if need::has(Tool::Kubernetes) { Some(Kubernetes::shared().await?.namespace().await?) } else { None })
+/// Creates a namespace on the shared API server, and returns the administrator's access to it.
+pub(crate) async fn namespace() -> Result<Access> {
+    Kubernetes::shared().await?.namespace().await
 }
 
 /// Starts a proxy to the shared API server, with which a test can inject network faults.
@@ -75,8 +73,15 @@ pub(crate) async fn connect_url(url: &str) -> election_core::Result<Coordinator>
 /// Returns a command that runs `test` in a child process, which can have its own environment variables. The
 /// test must begin by calling [`list_if_child`].
 pub(crate) fn child(test: &str, url: &str) -> Result<Command> {
+    let mut itself = run_again(test)?;
+    itself.env("URL_TO_LIST", url);
+    Ok(itself)
+}
+
+/// Returns a command that runs only `test` of this test binary, even if the test is ignored.
+pub(crate) fn run_again(test: &str) -> Result<Command> {
     let mut itself = Command::new(std::env::current_exe()?);
-    itself.args(["--exact", "--nocapture", test]).env("URL_TO_LIST", url);
+    itself.args(["--include-ignored", "--exact", "--nocapture", test]);
     Ok(itself)
 }
 

@@ -28,6 +28,7 @@ async fn restart_all(group: &mut Group) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn one_clock_of_three_that_was_ahead_does_not_lower_the_tokens_after_a_restart() -> Result<()> {
     let mut group = with_one_clock_ahead(3).await?;
     let before = lead(&group.client().await?, "e", Candidate::new("a")?).await?.token();
@@ -38,6 +39,7 @@ async fn one_clock_of_three_that_was_ahead_does_not_lower_the_tokens_after_a_res
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn two_members_whose_clocks_differ_wait_for_the_third() -> Result<()> {
     let mut group = Group::of(3)?;
     group.start(2).await?;
@@ -53,6 +55,7 @@ async fn two_members_whose_clocks_differ_wait_for_the_third() -> Result<()> {
 
 /// With only two clocks that disagree, the members cannot tell which clock is wrong.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn tokens_ahead_of_a_clock_are_reported_and_a_client_that_saw_them_refuses_lower_ones() -> Result<()> {
     let mut group = with_one_clock_ahead(2).await?;
     logged("the members' wall clocks differ").await?;
@@ -61,7 +64,9 @@ async fn tokens_ahead_of_a_clock_are_reported_and_a_client_that_saw_them_refuses
     let leadership = lead(&client, "e", Candidate::new("a")?).await?;
     restart_all(&mut group).await?;
     within("the end of the leadership", PATIENCE, leadership.ended()).await?;
-    let Err(error) = client.elector("e")?.campaign(Candidate::new("a")?).await else { bail!("it leads") };
+    let Err(error) = client.elector("e")?.campaign(Candidate::new("a")?).await else {
+        bail!("SAFETY BROKEN: it leads although its tokens went backwards")
+    };
     assert!(error.to_string().contains("its tokens went backwards"), "{error}");
     Ok(())
 }

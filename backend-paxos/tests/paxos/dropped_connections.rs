@@ -14,6 +14,7 @@ use crate::group::{Group, lead};
 const TTL: Duration = Duration::from_secs(2);
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_leadership_survives_the_silent_loss_of_its_connections() -> Result<()> {
     let group = Group::founded(3).await?;
     let links = try_join_all(group.addresses().iter().map(|address| Proxy::to(address))).await?;

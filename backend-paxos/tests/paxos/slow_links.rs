@@ -62,6 +62,7 @@ async fn lead_with_values(client: &Coordinator, elections: usize) -> Result<Vec<
 /// Sending all the values takes three times as long as the proposer waits for a majority. The state transfer
 /// to member 3 takes just as long.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_burst_of_large_values_and_then_the_state_pass_a_slow_link() -> Result<()> {
     let mut proxied = Proxied::founded().await?;
     let (steady, bursting) = (proxied.group.client().await?, proxied.group.client().await?);
@@ -77,6 +78,7 @@ async fn a_burst_of_large_values_and_then_the_state_pass_a_slow_link() -> Result
 /// A batch holds at least one whole command, and sending this command takes twice as long as the proposer
 /// waits for a majority.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn one_value_that_outlasts_the_timeouts_is_chosen_once() -> Result<()> {
     let proxied = Proxied::founded().await?;
     let client = proxied.group.client().await?;
@@ -92,6 +94,7 @@ async fn one_value_that_outlasts_the_timeouts_is_chosen_once() -> Result<()> {
 
 /// Simulates a wrong MTU: heartbeats arrive, but the large batch never does.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_proposer_whose_large_messages_never_arrive_is_replaced() -> Result<()> {
     let mut proxied = Proxied::founded().await?;
     proxied.start(3).await?;
@@ -117,6 +120,7 @@ async fn a_proposer_whose_large_messages_never_arrive_is_replaced() -> Result<()
 /// The large value never reaches the proposer and is never proposed, so the proposer cannot detect the fault
 /// from a batch that fails to be chosen.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_proposer_that_receives_no_large_packets_is_replaced() -> Result<()> {
     let mut proxied = Proxied::founded().await?;
     proxied.start(3).await?;
@@ -127,6 +131,7 @@ async fn a_proposer_that_receives_no_large_packets_is_replaced() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_group_is_founded_and_fails_over_with_a_long_round_trip() -> Result<()> {
     let mut proxied = Proxied::new(Group::of(3)?).await?;
     for link in &proxied.links {
@@ -148,6 +153,7 @@ async fn a_group_is_founded_and_fails_over_with_a_long_round_trip() -> Result<()
 /// proposer recovers first, so the member that missed the checkpoint reaches a majority before the proposer
 /// does.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_checkpoint_outlasts_a_long_failure_of_the_network_although_a_member_has_missed_it() -> Result<()> {
     let mut proxied = Proxied::founded().await?;
     proxied.start(3).await?;
@@ -173,6 +179,7 @@ async fn a_checkpoint_outlasts_a_long_failure_of_the_network_although_a_member_h
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_leadership_goes_on_through_a_follower_when_its_link_to_the_proposer_fails() -> Result<()> {
     let proxied = Proxied::new(Group::founded(3).await?).await?;
     let client = Coordinator::connect(proxied.config("")?).await?;

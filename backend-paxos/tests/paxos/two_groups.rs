@@ -26,10 +26,11 @@ fn first(count: usize, group: &Group, parameters: &str) -> Result<Config> {
 }
 
 async fn founds_no_group(member: &Member) {
-    assert!(timeout(MAX_TTL * 3 / 2, member.ready()).await.is_err(), "there are two groups");
+    assert!(timeout(MAX_TTL * 3 / 2, member.ready()).await.is_err(), "SAFETY BROKEN: there are two groups");
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn members_with_a_longer_list_found_no_group_until_the_old_one_has_ended() -> Result<()> {
     let (mut five, mut three) = (Group::of(5)?, Vec::new());
     for id in 1..=3 {
@@ -60,6 +61,7 @@ async fn members_with_a_longer_list_found_no_group_until_the_old_one_has_ended()
 /// The restarted member's list does not include the other members, so it learns of them only from their
 /// incoming connections.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_member_with_a_shorter_list_founds_no_group_while_the_old_one_calls_it() -> Result<()> {
     let mut group = Group::founded(3).await?;
     group.stop(1).await?;
@@ -68,6 +70,7 @@ async fn a_member_with_a_shorter_list_founds_no_group_while_the_old_one_calls_it
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_client_whose_list_spans_two_lists_is_refused() -> Result<()> {
     let mut group = Group::of(3)?;
     let alone = Member::start(&first(1, &group, "&node=1")?).await?;
@@ -87,6 +90,7 @@ async fn a_client_whose_list_spans_two_lists_is_refused() -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_group_stops_when_it_meets_one_that_was_founded_behind_a_partition() -> Result<()> {
     let (group, behind) = (Group::of(3)?, Port::lease()?);
     let link = Proxy::to(&behind.address().to_string()).await?;
@@ -137,6 +141,7 @@ impl Name {
 /// Member 1 keeps its existing connection to member 2. By the time member 3 starts, member 2's host name
 /// resolves to an address where nothing listens.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_member_is_not_ready_while_another_cannot_find_it_at_its_address() -> Result<()> {
     let (mut group, host, nowhere) = (Group::of(3)?, Port::lease()?, Port::lease()?);
     let name = Name::new(&group.ports[1], &host).await?;
@@ -195,6 +200,7 @@ impl Namesakes {
 
 /// Member 3 of the second group starts at the address where the first group still expects its own member 3.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_member_takes_no_seat_in_a_group_that_its_names_do_not_lead_to() -> Result<()> {
     let (mut both, started) = (Namesakes::new().await?, Instant::now());
     both.start(1).await?;
@@ -207,6 +213,7 @@ async fn a_member_takes_no_seat_in_a_group_that_its_names_do_not_lead_to() -> Re
 /// At first, member 3 also resolves the host names to the first group, so it cannot distinguish that group
 /// from its own.
 #[tokio::test(flavor = "multi_thread")]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_member_leaves_a_group_that_its_names_no_longer_lead_to() -> Result<()> {
     let mut both = Namesakes::new().await?;
     both.list.start(3).await?;

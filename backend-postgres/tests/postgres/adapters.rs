@@ -11,6 +11,7 @@ use election_postgres::{Adapter, Config};
 use futures::stream::{FuturesUnordered, StreamExt};
 use sqlx::postgres::PgPoolOptions;
 use sqlx::{Executor, PgPool};
+use testkit::postgres::Postgres;
 use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
 use testkit::until;
@@ -23,7 +24,7 @@ use tokio_postgres::Client;
 use crate::schema::grant_as_documented;
 use crate::support::{
     Campaign, END_OTHER_CONNECTIONS, HANG, LONG, Plain, adapter, client, connect, lead, lead_and_queue,
-    renewed, shows, start, start_with, ttl,
+    renewed, shows, ttl,
 };
 
 /// Runs the conformance tests through an sqlx pool.
@@ -34,17 +35,17 @@ mod laws {
     use testkit::conformance::{ServerFixture, postgres};
     use testkit::service::PostgresService;
 
-    async fn through_sqlx(needs: Needs) -> Option<ServerFixture<PostgresService>> {
-        Some(postgres::direct(needs).await?.connecting_with(|url| {
+    async fn through_sqlx(needs: Needs) -> ServerFixture<PostgresService> {
+        postgres::direct(needs).await.connecting_with(|url| {
             Box::pin(async move {
                 let pool =
                     sqlx::PgPool::connect_lazy(url.split('?').next().unwrap_or_default()).expect("a URL");
                 Ok(Coordinator::connect(url.parse::<Config>()?.with_client(pool)).await? as _)
             })
-        }))
+        })
     }
 
-    conformance_tests!(through_sqlx);
+    conformance_tests!(through_sqlx, ignore = "extended: repeats the conformance tests with another client");
 }
 
 /// Connects a coordinator through `client`. The URL parameters in `parameters` override the defaults.
@@ -64,8 +65,9 @@ async fn pooled(server: &str, parameters: &str) -> Result<(PgPool, Coordinator)>
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn leader_and_queue_on_pools_survive_a_crash_of_the_server() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let server = &postgres.endpoints()[0];
     let ((_, first), (_, second)) = (pooled(server, LONG).await?, pooled(server, LONG).await?);
     let (leader, waiting) = lead_and_queue(&first, &second).await?;
@@ -74,8 +76,9 @@ async fn leader_and_queue_on_pools_survive_a_crash_of_the_server() -> Result<()>
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_leader_whose_pool_is_cut_off_stops_in_time_and_leads_again_later() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let server = &postgres.endpoints()[0];
     let link = Proxy::to(server).await?;
     let ((_, first), (_, second)) = (pooled(&link.endpoint(), "").await?, pooled(server, LONG).await?);
@@ -92,7 +95,8 @@ async fn a_leader_whose_pool_is_cut_off_stops_in_time_and_leads_again_later() ->
 
 #[tokio::test]
 async fn leaders_follow_a_moved_address_with_a_url_and_with_a_pool() -> Result<()> {
-    let (Some(old), Some(new)) = (start().await?, start().await?) else { return Ok(()) };
+    let old = Postgres::start().await?;
+    let new = Postgres::start().await?;
     let address = Proxy::to(&old.endpoints()[0]).await?;
     let (at, short) = ([address.endpoint()], format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis()));
     let processes = [connect(&at, &short).await?, pooled(&at[0], &short).await?.1];
@@ -113,9 +117,10 @@ async fn leaders_follow_a_moved_address_with_a_url_and_with_a_pool() -> Result<(
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_address_check_of_a_pool_recognises_a_standby() -> Result<()> {
     testkit::log::record();
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
     let address = Proxy::to(&postgres.endpoints()[0]).await?;
     let short = format!("max_ttl={}ms", ttl().as_millis());
     let (_, coordinator) = pooled(&address.endpoint(), &short).await?;
@@ -128,8 +133,9 @@ async fn the_address_check_of_a_pool_recognises_a_standby() -> Result<()> {
 
 /// The test runs on a single-threaded runtime, so `thread::sleep` blocks the application's whole runtime.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn neither_a_busy_pool_nor_a_blocked_runtime_costs_the_leadership() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let (pool, coordinator) = pooled(&postgres.endpoints()[0], "").await?;
     let leader = lead(&coordinator, "e").await?;
     // Exhaust the pool and terminate all connections. The coordinator must reconnect without the pool's help.
@@ -145,8 +151,9 @@ async fn neither_a_busy_pool_nor_a_blocked_runtime_costs_the_leadership() -> Res
 
 /// `#[sqlx::test]` closes the pool and then drops the database, while a coordinator may still exist.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn closing_the_pool_closes_our_connections_but_does_not_end_the_leadership() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     postgres.sql(0, "CREATE DATABASE app").await?;
     let url = format!("postgres://postgres@{}/app", postgres.endpoints()[0]);
     let pool = PgPool::connect(&url).await?;
@@ -170,7 +177,7 @@ async fn closing_the_pool_closes_our_connections_but_does_not_end_the_leadership
 /// No periodic poll happens during the test, so each handover depends on a notification.
 #[tokio::test]
 async fn a_handover_needs_no_poll_also_on_a_later_connection() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let quiet = "ttl=10m&poll=10m&timeout=20s";
     let first = on(PgPool::connect(&postgres.url()).await?, quiet).await?;
     let second = on(adapter(&postgres.url())?, quiet).await?;
@@ -187,9 +194,10 @@ async fn a_handover_needs_no_poll_also_on_a_later_connection() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_pools_hook_and_its_new_password_apply_to_our_connections() -> Result<()> {
     let options = PostgresOptions::default().rule("host all app all scram-sha-256");
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options).await?;
     // Only the role that the `after_connect` hook switches to has any permissions.
     let roles = "CREATE ROLE owner SUPERUSER; CREATE ROLE app LOGIN NOINHERIT PASSWORD 'old' IN ROLE owner";
     postgres.sql(0, roles).await?;
@@ -213,7 +221,7 @@ async fn a_pools_hook_and_its_new_password_apply_to_our_connections() -> Result<
 #[tokio::test]
 async fn a_client_that_prepares_statements_and_hides_the_sqlstate_serves_too() -> Result<()> {
     let options = PostgresOptions::default().setting("default_transaction_isolation = serializable");
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options).await?;
     let url = postgres.url();
     let refusal = async |url: &str, parameters, kind, says| {
         let error = on(Plain::new(url), parameters).await.expect_err(says);
@@ -261,7 +269,7 @@ impl Adapter for InTransaction {
 
 #[tokio::test]
 async fn a_connection_that_is_in_a_transaction_elects_no_leader() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     postgres.sql(0, &Config::default().migration()?).await?;
     let coordinator = on(InTransaction(postgres.url()), "timeout=500ms").await?;
     let Err(error) = coordinator.elector("e")?.campaign(Candidate::new("a")?).await else {
@@ -293,7 +301,7 @@ fn is_renewal(sql: &str) -> bool {
 
 #[tokio::test]
 async fn the_response_to_another_statement_proves_no_renewal() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let (url, (sent, mut statements)) = (postgres.url(), mpsc::unbounded_channel());
     let second = on(Plain::inspecting(&url, move |sql| Ok(sent.send(sql.to_owned())?)), "").await?;
     let mut its_renewal = String::new();
@@ -316,8 +324,9 @@ async fn the_response_to_another_statement_proves_no_renewal() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_session_whose_statements_are_mixed_up_ends_and_takes_a_repeated_join_with_it() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let (url, (sent, mut joins)) = (postgres.url(), mpsc::unbounded_channel());
     let inspect = move |sql: &str| match sql.starts_with("CALL") {
         true if sql.contains(".join_queue(") => Ok(sent.send(sql.to_owned())?),
@@ -336,10 +345,11 @@ async fn a_session_whose_statements_are_mixed_up_ends_and_takes_a_repeated_join_
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_refused_login_is_the_same_error_although_the_client_hides_the_sqlstate() -> Result<()> {
     let options =
         PostgresOptions::default().rule("host all app all scram-sha-256").rule("host all banned all reject");
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options).await?;
     let roles = "CREATE ROLE app LOGIN PASSWORD 'right'; CREATE ROLE locked; CREATE ROLE guest LOGIN; \
                  CREATE ROLE crowded LOGIN CONNECTION LIMIT 0; REVOKE CONNECT ON DATABASE postgres FROM PUBLIC";
     postgres.sql(0, roles).await?;
@@ -378,8 +388,9 @@ impl Adapter for Borrowing {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn an_adapter_that_waits_for_a_busy_pool_is_named_as_the_cause() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let pool = PgPoolOptions::new().max_connections(1).connect(&postgres.url()).await?;
     let busy = pool.acquire().await?;
     let coordinator = on(Borrowing(pool), "timeout=500ms").await?;
@@ -390,6 +401,7 @@ async fn an_adapter_that_waits_for_a_busy_pool_is_named_as_the_cause() -> Result
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_pool_whose_server_is_down_says_so() -> Result<()> {
     let coordinator = on(PgPool::connect_lazy("postgres://me@127.0.0.1:1/shop")?, "").await?;
     let error = coordinator.candidates("e").await.unwrap_err();
@@ -414,8 +426,9 @@ impl Adapter for Slow {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn connections_open_although_each_takes_longer_than_a_request_may_or_the_first_hangs() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let delays: [fn(usize) -> Duration; 2] =
         [|_| ttl() * 3 / 2, |n| if n == 0 { HANG * 2 } else { Duration::ZERO }];
     for delay in delays {
@@ -455,7 +468,7 @@ impl Adapter for Large {
 
 #[tokio::test]
 async fn the_large_futures_of_an_adapter_fit_on_the_stack() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = on(Large(Plain::new(&postgres.url())), "ttl=60s").await?;
     lead(&coordinator, "e").await?.resign().await?;
     Ok(coordinator.close().await?)
@@ -481,8 +494,9 @@ async fn busy_pooler(mut near: TcpStream, server: &str, word: &str) -> Result<bo
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_connection_that_does_not_answer_is_closed() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let server = &postgres.endpoints()[0];
     postgres.sql(0, &Config::default().migration()?).await?;
     // Hang on a request (`CALL`), then on a statement that sets up the connection (`LISTEN`).
@@ -507,8 +521,9 @@ async fn a_connection_that_does_not_answer_is_closed() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_leader_whose_pool_stays_on_the_old_primary_stops_before_its_successor_starts() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
     let servers = postgres.endpoints();
     let (_, first) = pooled(&servers[0], &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 2)).await?;
     let leader = lead(&first, "e").await?;

@@ -3,12 +3,13 @@
 
 use anyhow::{Result, ensure};
 use futures::FutureExt;
+use testkit::postgres::Postgres;
 use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
 use tokio::time::sleep;
 use tokio_postgres::Client;
 
-use crate::support::{client, shows, start, start_with, start_with_pooler, ttl};
+use crate::support::{client, shows, start_with_pooler, ttl};
 
 const LOCKS: &str = "SELECT count(*) FROM pg_locks WHERE locktype = 'advisory'";
 
@@ -17,8 +18,9 @@ async fn try_lock(client: &Client) -> Result<bool> {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs PgBouncer"]
 async fn behind_a_transaction_pooler_two_clients_get_the_lock() -> Result<()> {
-    let Some((_postgres, pooler)) = start_with_pooler(1).await? else { return Ok(()) };
+    let (_postgres, pooler) = start_with_pooler(1).await?;
     let url = format!("postgres://postgres@{}/postgres", pooler.endpoint());
     let (first, second) = (client(&url).await?, client(&url).await?);
     ensure!(try_lock(&first).await? && try_lock(&second).await?);
@@ -26,8 +28,9 @@ async fn behind_a_transaction_pooler_two_clients_get_the_lock() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_dropped_future_leaks_the_lock() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let (pooled, other) = (client(&postgres.url()).await?, client(&postgres.url()).await?);
     // Drop the future, as a timeout or `select!` would. The caller never learns that it holds the lock, and
     // the connection stays open.
@@ -38,8 +41,9 @@ async fn a_dropped_future_leaks_the_lock() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_partitioned_holder_keeps_the_lock_and_then_loses_it_unaware() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let link = Proxy::to(&postgres.endpoints()[0]).await?;
     let holder = client(&format!("postgres://postgres@{}/postgres", link.endpoint())).await?;
     let (its_pool, successor) = (client(&postgres.url()).await?, client(&postgres.url()).await?);
@@ -58,8 +62,9 @@ async fn a_partitioned_holder_keeps_the_lock_and_then_loses_it_unaware() -> Resu
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn after_a_failover_two_clients_hold_the_lock_even_with_synchronous_replication() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
     let holder = client(&postgres.url()).await?;
     ensure!(try_lock(&holder).await?);
     postgres.promote(1).await?;

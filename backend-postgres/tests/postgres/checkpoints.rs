@@ -6,12 +6,13 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use election_core::{Candidate, Checkpoint, Coordinator, ErrorKind};
 use election_postgres::{Config, RecordFence};
+use testkit::postgres::Postgres;
 use tokio::sync::Notify;
 use tokio::time::{Instant, sleep};
 
 use crate::support::{
     Campaign, LONG, Plain, asynchronous_pair, client, connect, connect_to, first_process, lead, loads,
-    renewed, shows, start, ttl,
+    renewed, shows, ttl,
 };
 
 /// Returns a coordinator, and the list in which its client records the SQL of each checkpoint request.
@@ -30,7 +31,7 @@ async fn recording(url: &str) -> Result<(Coordinator, Arc<Mutex<Vec<String>>>)> 
 
 #[tokio::test]
 async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let (coordinator, sent) = recording(&postgres.url()).await?;
     let leader = lead(&coordinator, "e").await?;
     leader.load_checkpoint().await?;
@@ -63,7 +64,7 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
 
 #[tokio::test]
 async fn a_late_removal_spares_a_newer_save() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let (coordinator, sent) = recording(&postgres.url()).await?;
     // Record four removal requests. The first expects no checkpoint. The others expect a save that differs
     // from the final save in its token, its sequence number, or both.
@@ -93,7 +94,7 @@ async fn a_late_removal_spares_a_newer_save() -> Result<()> {
 
 #[tokio::test]
 async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     postgres.sql(0, "CREATE TABLE writes (n int)").await?;
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
     let (leader, mut connection) = (lead(&coordinator, "e").await?, client(&postgres.url()).await?);
@@ -141,7 +142,7 @@ async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Res
 
 #[tokio::test]
 async fn a_leader_that_is_shutting_down_saves_in_its_transaction() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let (coordinator, shutdown) = (connect(&postgres.endpoints(), LONG).await?, Arc::new(Notify::new()));
     let (url, stop) = (&postgres.url(), &shutdown);
     let worker = coordinator
@@ -158,7 +159,10 @@ async fn a_leader_that_is_shutting_down_saves_in_its_transaction() -> Result<()>
             anyhow::Ok(())
         });
     worker.await?;
-    ensure!(coordinator.checkpoint("e").await?.value == "last");
+    ensure!(
+        coordinator.checkpoint("e").await?.value == "last",
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     Ok(())
 }
 
@@ -166,7 +170,7 @@ async fn a_leader_that_is_shutting_down_saves_in_its_transaction() -> Result<()>
 /// blocked the connection would therefore end the leadership.
 #[tokio::test]
 async fn a_save_that_waits_for_a_transaction_holds_up_no_renewal() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let url = format!("{}?create=yes&ttl={}ms&timeout=30s", postgres.url(), ttl().as_millis());
     let config = url.parse::<Config>()?.with_client(Plain::new(&postgres.url()));
     let coordinator = Coordinator::connect(config).await?;
@@ -190,7 +194,7 @@ async fn a_save_that_waits_for_a_transaction_holds_up_no_renewal() -> Result<()>
 
 #[tokio::test]
 async fn after_a_failover_a_checkpoint_may_be_stale_until_it_is_saved() -> Result<()> {
-    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
+    let postgres = asynchronous_pair().await?;
     let servers = postgres.endpoints();
     let first = first_process(&servers[..1]).await?;
     let (leader, other) = (lead(&first, "e").await?, lead(&first, "other").await?);
@@ -229,7 +233,7 @@ async fn after_a_failover_a_checkpoint_may_be_stale_until_it_is_saved() -> Resul
 
 #[tokio::test]
 async fn no_save_replaces_the_record_of_a_job() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = connect_to(&format!("{}?create=yes&{LONG}", postgres.url())).await?;
     let job = lead(&coordinator, "e").await?;
     let record = format!("{}schedule/1 {{}}", election_core::recipe::MANAGED_CHECKPOINT);

@@ -13,13 +13,11 @@ use testkit::service::slowed;
 use testkit::until;
 use tokio::time::sleep;
 
-use crate::support::{
-    Campaign, HANG, LONG, UNPOLLED, connect, connect_two, lead, renewed, shows, start_with, ttl,
-};
+use crate::support::{Campaign, HANG, LONG, UNPOLLED, connect, connect_two, lead, renewed, shows, ttl};
 
 /// Starts a server that logs every request with its duration.
-async fn logging() -> Result<Option<Postgres>> {
-    start_with(
+async fn logging() -> Result<Postgres> {
+    Postgres::start_with(
         PostgresOptions::default().setting("log_min_duration_statement = 0").setting("autovacuum = off"),
     )
     .await
@@ -51,8 +49,9 @@ async fn calls(postgres: &Postgres, skip: usize) -> Result<Vec<String>> {
 }
 
 #[tokio::test]
+#[ignore = "extended: measures resource use"]
 async fn a_campaign_and_a_resignation_take_one_request_each_and_wake_only_the_successor() -> Result<()> {
-    let Some(postgres) = logging().await? else { return Ok(()) };
+    let postgres = logging().await?;
     let mut processes = Vec::new();
     for _ in 0..4 {
         // No renewal or periodic poll happens during the test, so the handover depends on a notification.
@@ -76,8 +75,9 @@ async fn a_campaign_and_a_resignation_take_one_request_each_and_wake_only_the_su
 }
 
 #[tokio::test]
+#[ignore = "extended: measures resource use"]
 async fn a_join_that_was_never_sent_is_not_withdrawn() -> Result<()> {
-    let Some(postgres) = logging().await? else { return Ok(()) };
+    let postgres = logging().await?;
     let link = Proxy::to(&postgres.endpoints()[0]).await?;
     let coordinator = connect(&[link.endpoint()], LONG).await?;
     link.cut().await?;
@@ -95,8 +95,9 @@ async fn a_join_that_was_never_sent_is_not_withdrawn() -> Result<()> {
 
 /// `docs/choosing.md` quotes what this prints.
 #[tokio::test]
+#[ignore = "extended: measures resource use"]
 async fn holding_a_thousand_elections_takes_as_many_requests_and_writes_as_holding_one() -> Result<()> {
-    let Some(postgres) = logging().await? else { return Ok(()) };
+    let postgres = logging().await?;
     let coordinator = connect(&postgres.endpoints(), "ttl=5s&timeout=20s").await?;
     let names: Vec<String> = (0..1000).map(|i| format!("election-{i}")).collect();
     let led = try_join_all(names.iter().map(|name| lead(&coordinator, name))).await?;
@@ -121,8 +122,9 @@ async fn holding_a_thousand_elections_takes_as_many_requests_and_writes_as_holdi
 
 /// `docs/choosing.md` quotes what this prints.
 #[tokio::test]
+#[ignore = "extended: measures resource use"]
 async fn waiting_in_a_thousand_elections_takes_as_many_requests_and_writes_as_waiting_in_one() -> Result<()> {
-    let Some(postgres) = logging().await? else { return Ok(()) };
+    let postgres = logging().await?;
     let ttl = slowed(Duration::from_secs(5));
     let parameters = format!("ttl={}ms&timeout=20s", ttl.as_millis());
     let (first, second) = connect_two(&postgres.endpoints(), &parameters).await?;

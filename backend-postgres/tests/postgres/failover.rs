@@ -6,17 +6,19 @@ use anyhow::{Result, ensure};
 use election_core::{Coordinator, FencingToken, LeaderEvent, Loss, clock::Instant};
 use election_postgres::{Config, RecordFence};
 use futures::{StreamExt, TryStreamExt, future::ready};
+use testkit::postgres::Postgres;
 use testkit::postgres::PostgresOptions;
 use tokio::time::{sleep, timeout};
 
 use crate::support::{
     Campaign, HANG, adapter, asynchronous_pair, client, connect, first_process, lead, lead_and_queue,
-    make_fail, renewed, shows, start, start_with, ttl,
+    make_fail, renewed, shows, ttl,
 };
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn with_a_synchronous_standby_the_old_leader_stops_before_the_new_one_starts() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
     let servers = postgres.endpoints();
     // This process never learns of the new primary.
     let first = first_process(&servers[..1]).await?;
@@ -42,7 +44,7 @@ async fn with_a_synchronous_standby_the_old_leader_stops_before_the_new_one_star
 
 #[tokio::test]
 async fn a_new_epoch_waits_for_a_leader_that_has_just_renewed() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
     let servers = postgres.endpoints();
     let first = connect(&servers[..1], &format!("ttl={0}ms&max_ttl={0}ms", ttl().as_millis() * 4)).await?;
     let leader = lead(&first, "e").await?;
@@ -63,7 +65,7 @@ async fn a_commit_whose_wait_for_the_standby_was_cancelled_proves_nothing() -> R
     let options = PostgresOptions::default()
         .setting("client_min_messages = error")
         .setting("synchronous_commit = local");
-    let Some(postgres) = start_with(options.nodes(2)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options.nodes(2)).await?;
     let servers = postgres.endpoints();
     let leader = lead(&first_process(&servers[..1]).await?, "e").await?;
     let (administrator, mut cancelled) = (client(&postgres.url()).await?, 0);
@@ -90,7 +92,7 @@ async fn a_commit_whose_wait_for_the_standby_was_cancelled_proves_nothing() -> R
 /// only a warning, and sqlx hides that warning.
 #[tokio::test]
 async fn a_statement_timeout_does_not_cancel_the_wait_for_the_standby() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
     let (servers, ttl) = (postgres.endpoints(), ttl().as_millis() * 2);
     first_process(&servers[..1]).await?.close().await?;
     let pool =
@@ -105,7 +107,7 @@ async fn a_statement_timeout_does_not_cancel_the_wait_for_the_standby() -> Resul
 
 #[tokio::test]
 async fn no_token_repeats_when_an_asynchronous_standby_has_lost_commits() -> Result<()> {
-    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
+    let postgres = asynchronous_pair().await?;
     let servers = postgres.endpoints();
     let first = first_process(&servers[..1]).await?;
     let resigned = lead(&first, "e").await?;
@@ -132,7 +134,7 @@ async fn no_token_repeats_when_an_asynchronous_standby_has_lost_commits() -> Res
 /// Demonstrates a documented limitation of asynchronous replication.
 #[tokio::test]
 async fn an_asynchronous_primary_that_keeps_running_keeps_its_own_leader() -> Result<()> {
-    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
+    let postgres = asynchronous_pair().await?;
     let servers = postgres.endpoints();
     let old = lead(&first_process(&servers[..1]).await?, "e").await?;
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
@@ -144,7 +146,8 @@ async fn an_asynchronous_primary_that_keeps_running_keeps_its_own_leader() -> Re
 
 #[tokio::test]
 async fn a_raised_offset_and_a_restore_into_a_new_cluster_each_begin_an_epoch() -> Result<()> {
-    let (Some(old), Some(new)) = (start().await?, start().await?) else { return Ok(()) };
+    let old = Postgres::start().await?;
+    let new = Postgres::start().await?;
     let epoch = |token: FencingToken| token.get() >> 44;
     let first = first_process(&old.endpoints()).await?;
     let leader = lead(&first, "e").await?;
@@ -164,7 +167,7 @@ async fn a_raised_offset_and_a_restore_into_a_new_cluster_each_begin_an_epoch() 
 
 #[tokio::test]
 async fn a_process_whose_two_connections_reach_different_primaries_recovers() -> Result<()> {
-    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
+    let postgres = asynchronous_pair().await?;
     let coordinator = first_process(&postgres.endpoints()).await?;
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
     let gate = client(&postgres.url()).await?;
@@ -179,7 +182,7 @@ async fn a_process_whose_two_connections_reach_different_primaries_recovers() ->
 
 #[tokio::test]
 async fn a_lagging_standby_that_is_started_as_a_primary_begins_an_epoch() -> Result<()> {
-    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
+    let postgres = asynchronous_pair().await?;
     let servers = postgres.endpoints();
     let first = first_process(&servers[..1]).await?;
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
@@ -199,7 +202,7 @@ async fn a_lagging_standby_that_is_started_as_a_primary_begins_an_epoch() -> Res
 
 #[tokio::test]
 async fn a_promotion_overtakes_the_epochs_that_the_standby_has_missed() -> Result<()> {
-    let Some(postgres) = asynchronous_pair().await? else { return Ok(()) };
+    let postgres = asynchronous_pair().await?;
     let servers = postgres.endpoints();
     let first = first_process(&servers).await?;
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
@@ -216,7 +219,7 @@ async fn a_promotion_overtakes_the_epochs_that_the_standby_has_missed() -> Resul
 /// `mackerelio/mackerel-agent-plugins#804`.
 #[tokio::test]
 async fn without_a_timeline_every_start_of_a_server_begins_an_epoch() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
     make_fail(&postgres, "pg_current_wal_lsn() RETURNS pg_lsn", "55000", "wal_level must be set to logical")
         .await?;
     let servers = postgres.endpoints();

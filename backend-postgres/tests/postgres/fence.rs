@@ -16,16 +16,15 @@ use tokio_postgres::{Client, IsolationLevel};
 
 use crate::schema::grant_as_documented;
 use crate::support::{
-    Campaign, HANG, LONG, client, connect, connect_to, connect_two, lead, lead_and_queue, rivals, shows,
-    start, start_with, ttl,
+    Campaign, HANG, LONG, client, connect, connect_to, connect_two, lead, lead_and_queue, rivals, shows, ttl,
 };
 
 const MOMENT: Duration = Duration::from_millis(400);
 
-async fn with_table() -> Result<Option<Postgres>> {
-    let Some(postgres) = start().await? else { return Ok(None) };
+async fn with_table() -> Result<Postgres> {
+    let postgres = Postgres::start().await?;
     postgres.sql(0, "CREATE TABLE writes (n bigserial, token bigint)").await?;
-    Ok(Some(postgres))
+    Ok(postgres)
 }
 
 fn write(leader: &LeadershipHandle) -> String {
@@ -39,7 +38,7 @@ async fn writes_of(postgres: &Postgres, leader: &LeadershipHandle) -> Result<u32
 
 #[tokio::test]
 async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_nothing() -> Result<()> {
-    let Some(postgres) = with_table().await? else { return Ok(()) };
+    let postgres = with_table().await?;
     let (first, second) = connect_two(&postgres.endpoints(), LONG).await?;
     let (mut open, mut late) = (client(&postgres.url()).await?, client(&postgres.url()).await?);
     let elsewhere = lead(&first, "other").await?;
@@ -76,7 +75,10 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
         ensure!(error.kind() == kind, "{level:?}: {error}");
         stale.commit().await?;
         ensure!(writes_of(&postgres, &handle).await? == 1, "SAFETY BROKEN at {level:?}");
-        ensure!(RecordFence::new(&handle).unwrap_err().kind() == ErrorKind::NotLeader);
+        ensure!(
+            RecordFence::new(&handle).expect_err("SAFETY BROKEN: a former leader got a fence").kind()
+                == ErrorKind::NotLeader
+        );
         successor.resign().await?;
     }
     // The waiting candidate deleted an ended row of the first process. That must not have ended the process's
@@ -89,7 +91,7 @@ async fn a_successor_waits_for_an_open_transaction_and_a_past_leader_commits_not
 
 #[tokio::test]
 async fn the_fence_works_in_a_transaction_of_sqlx() -> Result<()> {
-    let Some(postgres) = with_table().await? else { return Ok(()) };
+    let postgres = with_table().await?;
     let (coordinator, pool) =
         (connect(&postgres.endpoints(), LONG).await?, sqlx::PgPool::connect(&postgres.url()).await?);
     let leader = lead(&coordinator, "e").await?;
@@ -110,7 +112,7 @@ async fn the_fence_works_in_a_transaction_of_sqlx() -> Result<()> {
 
 #[tokio::test]
 async fn a_leader_that_is_idle_in_its_transaction_is_replaced_and_commits_nothing() -> Result<()> {
-    let Some(postgres) = with_table().await? else { return Ok(()) };
+    let postgres = with_table().await?;
     let (link, first, second) = rivals(&postgres).await?;
     let (leader, waiting) = lead_and_queue(&first, &second).await?;
     let fence = RecordFence::new(&leader)?;
@@ -138,7 +140,7 @@ async fn a_leader_that_is_idle_in_its_transaction_is_replaced_and_commits_nothin
 #[tokio::test]
 async fn the_log_names_the_fence_that_ends_an_idle_transaction() -> Result<()> {
     testkit::log::record();
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = connect(&postgres.endpoints(), "").await?;
     let (idle, busy) = (lead(&coordinator, "idle-fence").await?, lead(&coordinator, "busy-fence").await?);
     let _statement = slow_statement(&postgres, &postgres.url(), RecordFence::new(&busy)?.sql()).await?;
@@ -172,7 +174,7 @@ pub(crate) async fn slow_statement(
 
 #[tokio::test]
 async fn a_slow_statement_ends_with_its_leadership_and_no_other_does() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let (link, first, second) = rivals(&postgres).await?;
     // This leadership has the same election name and the same token, but in another schema.
     let elsewhere =
@@ -207,7 +209,7 @@ async fn blocked_by(coordinator: &Coordinator) -> Result<String> {
 
 #[tokio::test]
 async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     connect(&postgres.endpoints(), "").await?.close().await?;
     postgres.sql(0, "CREATE ROLE app LOGIN").await?;
     grant_as_documented(&postgres).await?;
@@ -251,7 +253,7 @@ async fn a_transaction_that_is_not_ended_is_named_with_a_remedy() -> Result<()> 
 #[tokio::test]
 async fn a_prepared_transaction_is_named() -> Result<()> {
     let options = PostgresOptions::default().setting("max_prepared_transactions = 1");
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options).await?;
     let coordinator = connect(&postgres.endpoints(), "").await?;
     let (leader, waiting) = lead_and_queue(&coordinator, &coordinator).await?;
     postgres.sql(0, &format!("BEGIN; {}; PREPARE TRANSACTION 't'", RecordFence::new(&leader)?.sql())).await?;
@@ -284,7 +286,7 @@ const OUT_OF_ORDER: &str =
 
 #[tokio::test]
 async fn overlapping_transactions_of_an_expired_leader_do_not_starve_its_successor() -> Result<()> {
-    let Some(postgres) = with_table().await? else { return Ok(()) };
+    let postgres = with_table().await?;
     let (link, first, second) = rivals(&postgres).await?;
     let (leader, waiting) = lead_and_queue(&first, &second).await?;
     link.sever();
@@ -304,7 +306,7 @@ async fn overlapping_transactions_of_an_expired_leader_do_not_starve_its_success
 /// Fences race with resignations: the lock is taken just before, during and after the deletion of the row.
 #[tokio::test(flavor = "multi_thread")]
 async fn under_constant_handovers_no_write_follows_one_of_a_later_leader() -> Result<()> {
-    let Some(postgres) = with_table().await? else { return Ok(()) };
+    let postgres = with_table().await?;
     let (coordinator, own) = (connect(&postgres.endpoints(), LONG).await?, client(&postgres.url()).await?);
     let mut leader = lead(&coordinator, "e").await?;
     let (current, mut writers) = (watch::Sender::new(leader.handle()), JoinSet::new());

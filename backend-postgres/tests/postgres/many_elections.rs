@@ -5,17 +5,19 @@ use std::time::Duration;
 use anyhow::{Result, ensure};
 use election_core::{Coordinator, Leadership, Worker};
 use futures::future::try_join_all;
+use testkit::postgres::Postgres;
 use testkit::proxy::Proxy;
 use testkit::service::slowed;
 use testkit::until;
 
-use crate::support::{Campaign, HANG, LONG, connect, renewed, start};
+use crate::support::{Campaign, HANG, LONG, connect, renewed};
 
 const ELECTIONS: usize = 5000;
 
 #[tokio::test]
+#[ignore = "extended: generates heavy load"]
 async fn one_session_leads_five_thousand_elections_and_another_takes_them_all_over() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let link = Proxy::to(&postgres.endpoints()[0]).await?;
     let parameters = format!("ttl={}ms&timeout=20s", slowed(Duration::from_secs(8)).as_millis());
     let (first, second) =
@@ -58,8 +60,9 @@ async fn one_session_leads_five_thousand_elections_and_another_takes_them_all_ov
 }
 
 #[tokio::test]
+#[ignore = "extended: generates heavy load"]
 async fn twenty_workers_share_the_connections_of_their_process() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let mut hosts: Vec<Vec<Worker>> = Vec::new();
     for _ in 0..3 {
         let coordinator: &Coordinator = &connect(&postgres.endpoints(), LONG).await?;

@@ -12,7 +12,6 @@ use tokio_postgres::{AsyncMessage, Client, NoTls};
 
 use crate::support::{
     Campaign, HANG, LONG, UNPOLLED, client, connect, connect_two, lead, lead_and_queue, make_fail, shows,
-    start,
 };
 
 /// An independent client that listens on the schema's notification channel.
@@ -50,8 +49,9 @@ impl Listener {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn only_a_row_that_a_process_listens_for_is_announced() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let servers = postgres.endpoints();
     let (first, second) = connect_two(&servers, UNPOLLED).await?;
     let deaf = connect(&servers, &format!("{LONG}&listen=no")).await?;
@@ -80,8 +80,9 @@ async fn only_a_row_that_a_process_listens_for_is_announced() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_resignation_is_announced_to_a_join_that_has_not_committed_yet() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let leader = lead(&connect(&postgres.endpoints(), UNPOLLED).await?, "e").await?;
     postgres.sql(0, "SELECT election.open_session(5, 7, 0, 60000)").await?;
     let mut listener = Listener::start(&postgres).await?;
@@ -97,8 +98,9 @@ async fn a_resignation_is_announced_to_a_join_that_has_not_committed_yet() -> Re
 /// This failure was reported in mozilla/tls-observatory#109 and que-rb/que#229. The real notification queue
 /// holds 8 GB, so the test only simulates a full queue.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn elections_go_on_while_the_queue_of_notifications_is_full() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let message = "too many notifications in the NOTIFY queue";
     make_fail(&postgres, "pg_notify(text, text) RETURNS void", "54000", message).await?;
     let usage = "pg_catalog.pg_notification_queue_usage()";

@@ -6,18 +6,19 @@ use election_conformance::{Needs, run};
 use election_core::{Coordinator, ErrorKind};
 use election_postgres::{Config, RecordFence};
 use testkit::conformance::postgres::pooled;
-use testkit::need::{self, Tool};
 use testkit::postgres::PgBouncer;
+use testkit::postgres::Postgres;
 
 use crate::fence::slow_statement;
 use crate::support::{
     Campaign, HANG, LONG, client, connect, connect_to, connect_two, lead, lead_and_queue, refused, renewed,
-    shows, start, start_with_pooler, ttl,
+    shows, start_with_pooler, ttl,
 };
 
 macro_rules! laws {
     ($($topic:ident::$law:ident)*) => {$(
         #[test]
+        #[ignore = "extended: needs PgBouncer"]
         fn $law() {
             run(Needs::Shared, pooled(), |fixture| Box::pin(election_conformance::$topic::$law(fixture)));
         }
@@ -39,8 +40,9 @@ laws! {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs PgBouncer"]
 async fn the_fence_holds_without_notifications() -> Result<()> {
-    let Some((_postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };
+    let (_postgres, pooler) = start_with_pooler(2).await?;
     let coordinator = connect(&[pooler.endpoint()], &format!("{LONG}&listen=no")).await?;
     let mut connection = client(&format!("postgres://postgres@{}/postgres", pooler.endpoint())).await?;
     let leader = lead(&coordinator, "e").await?;
@@ -51,15 +53,19 @@ async fn the_fence_holds_without_notifications() -> Result<()> {
     waiting.keeps_waiting(ttl() / 3).await?;
     transaction.commit().await?;
     let _successor = waiting.wins().await?;
-    let error = fence.lock(&connection.transaction().await?).await.unwrap_err();
+    let error = fence
+        .lock(&connection.transaction().await?)
+        .await
+        .expect_err("SAFETY BROKEN: a former leader's write was accepted");
     ensure!(error.kind() == ErrorKind::NotLeader, "{error}");
     Ok(())
 }
 
 /// The pool has a single server process, which serves the leader and then an unrelated client.
 #[tokio::test]
+#[ignore = "extended: needs PgBouncer"]
 async fn a_server_process_that_has_passed_to_another_client_is_not_ended() -> Result<()> {
-    let Some((postgres, pooler)) = start_with_pooler(1).await? else { return Ok(()) };
+    let (postgres, pooler) = start_with_pooler(1).await?;
     let pooled = format!("postgres://postgres@{}/postgres", pooler.endpoint());
     let coordinator = connect(&postgres.endpoints(), "").await?;
     let (application, bystander) = (client(&pooled).await?, client(&pooled).await?);
@@ -83,8 +89,9 @@ async fn a_server_process_that_has_passed_to_another_client_is_not_ended() -> Re
 
 /// The coordinators' connections to the pooler stay open, so the errors come from the pooler, not the server.
 #[tokio::test]
+#[ignore = "extended: needs PgBouncer"]
 async fn leader_and_queue_survive_a_crash_of_the_server_behind_it() -> Result<()> {
-    let Some((postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };
+    let (postgres, pooler) = start_with_pooler(2).await?;
     let (servers, parameters) = ([pooler.endpoint()], format!("ttl={}ms&listen=no", (ttl() * 5).as_millis()));
     let (first, second) = connect_two(&servers, &parameters).await?;
     let (leader, waiting) = lead_and_queue(&first, &second).await?;
@@ -94,8 +101,9 @@ async fn leader_and_queue_survive_a_crash_of_the_server_behind_it() -> Result<()
 }
 
 #[tokio::test]
+#[ignore = "extended: needs PgBouncer"]
 async fn a_pooler_gets_no_listen_unless_the_url_insists() -> Result<()> {
-    let Some((postgres, pooler)) = start_with_pooler(1).await? else { return Ok(()) };
+    let (postgres, pooler) = start_with_pooler(1).await?;
     let url = format!("postgres://postgres@{}/postgres", pooler.endpoint());
     let other = client(&url).await?;
     for (parameter, is_adapted, channels) in
@@ -118,8 +126,9 @@ async fn a_pooler_gets_no_listen_unless_the_url_insists() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs PgBouncer"]
 async fn a_poolers_refusal_of_the_login_is_final() -> Result<()> {
-    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     for method in ["scram-sha-256", "md5", "plain"] {
         let pooler = PgBouncer::start_with(&postgres, 1, method).await?;
         let url = |login: &str, rest: &str| format!("postgres://{login}@{}/{rest}&{LONG}", pooler.endpoint());
@@ -138,8 +147,9 @@ async fn a_poolers_refusal_of_the_login_is_final() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: needs PgBouncer"]
 async fn a_database_that_is_briefly_missing_from_the_pooler_is_retried() -> Result<()> {
-    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let pooler = PgBouncer::start_with(&postgres, 2, "trust").await?;
     let coordinator = connect(&[pooler.endpoint()], "").await?;
     let leader = lead(&coordinator, "e").await?;

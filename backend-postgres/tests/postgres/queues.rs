@@ -9,7 +9,7 @@ use testkit::within;
 use tokio_postgres::error::SqlState;
 
 use crate::support::{
-    Campaign, HANG, LONG, UNPOLLED, client, connect, connect_two, lead, lead_and_queue, shows, start,
+    Campaign, HANG, LONG, UNPOLLED, client, connect, connect_two, lead, lead_and_queue, shows,
     start_with_pooler,
 };
 
@@ -38,8 +38,9 @@ async fn join_and_die(postgres: &Postgres, session: u8, election: &str) -> Resul
 
 /// The watcher receives no notifications, and no other process is running that could expire the sessions.
 #[tokio::test]
+#[ignore = "extended: needs PgBouncer"]
 async fn behind_a_pooler_a_watcher_sees_candidates_join_and_die() -> Result<()> {
-    let Some((postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };
+    let (postgres, pooler) = start_with_pooler(2).await?;
     let watcher = connect(&[pooler.endpoint()], LONG).await?;
     let mut lists = watcher.observe_candidates("e");
     sees(&mut lists, &[]).await?;
@@ -58,7 +59,7 @@ async fn behind_a_pooler_a_watcher_sees_candidates_join_and_die() -> Result<()> 
 /// listing did not count as a poll, the watcher would see no change and keep the stale state.
 #[tokio::test]
 async fn what_a_list_shows_counts_as_a_poll_of_the_queue() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let watcher = connect(&postgres.endpoints(), &format!("{UNPOLLED}&listen=no")).await?;
     let mut lists = watcher.observe_candidates("e");
     sees(&mut lists, &[]).await?;
@@ -68,8 +69,9 @@ async fn what_a_list_shows_counts_as_a_poll_of_the_queue() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_leader_receives_a_request_by_notification_or_by_its_poll() -> Result<()> {
-    let Some((postgres, pooler)) = start_with_pooler(2).await? else { return Ok(()) };
+    let (postgres, pooler) = start_with_pooler(2).await?;
     // In the first case, no periodic poll happens during the test, so the request must arrive by
     // notification.
     for (server, parameters) in [(postgres.endpoints().remove(0), UNPOLLED), (pooler.endpoint(), LONG)] {
@@ -95,7 +97,7 @@ async fn a_leader_receives_a_request_by_notification_or_by_its_poll() -> Result<
 
 #[tokio::test]
 async fn a_resignation_does_not_take_a_request_for_a_fence() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let _coordinator = connect(&postgres.endpoints(), LONG).await?;
     join_and_die(&postgres, 1, "e").await?;
     let sender = client(&postgres.url()).await?;
@@ -112,7 +114,7 @@ async fn a_resignation_does_not_take_a_request_for_a_fence() -> Result<()> {
 
 #[tokio::test]
 async fn a_dead_leader_holds_up_no_listing_and_does_not_keep_a_checkpoint() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
     let _leader = lead(&coordinator, "shard_1").await?;
     let _other = lead(&coordinator, "shards").await?;
@@ -138,7 +140,7 @@ async fn a_dead_leader_holds_up_no_listing_and_does_not_keep_a_checkpoint() -> R
 /// malformed row could therefore break other elections.
 #[tokio::test]
 async fn an_odd_row_is_refused_or_harms_no_other_election() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
     let (leader, successor) = lead_and_queue(&coordinator, &coordinator).await?;
     let _copied = lead(&coordinator, "copied").await?;

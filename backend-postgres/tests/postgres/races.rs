@@ -6,17 +6,18 @@ use anyhow::{Result, ensure};
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator};
 use election_postgres::Config;
+use testkit::postgres::Postgres;
 use testkit::proxy::{Direction, Proxy};
 use testkit::until;
 use tokio::time::sleep;
 
 use crate::support::{
-    Campaign, HANG, LONG, Plain, client, connect, lead, lead_and_queue, renewed, shows, start, ttl,
+    Campaign, HANG, LONG, Plain, client, connect, lead, lead_and_queue, renewed, shows, ttl,
 };
 
 #[tokio::test]
 async fn a_join_sees_an_earlier_one_that_commits_late() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
     postgres.sql(0, "SELECT election.open_session(5, 7, 0, 60000)").await?;
     // The test holds an advisory lock that delays the rival's commit.
@@ -54,7 +55,7 @@ async fn delaying(url: &str, function: &'static str) -> Result<(Coordinator, Arc
 
 #[tokio::test]
 async fn a_join_that_arrives_after_its_withdrawal_leaves_no_orphan() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let other = connect(&postgres.endpoints(), LONG).await?;
     let (coordinator, held) = delaying(&postgres.url(), "join_queue").await?;
     ensure!(coordinator.elector("e")?.campaign(Candidate::new("late")?).await.is_err());
@@ -75,7 +76,7 @@ async fn a_join_that_arrives_after_its_withdrawal_leaves_no_orphan() -> Result<(
 
 #[tokio::test]
 async fn an_expiry_that_arrives_after_a_renewal_ends_nothing() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     connect(&postgres.endpoints(), LONG).await?.close().await?;
     let (_watcher, held) = delaying(&postgres.url(), "expire").await?;
     postgres.sql(0, "SELECT election.open_session(5, 7, 0, 100)").await?;
@@ -89,7 +90,7 @@ async fn an_expiry_that_arrives_after_a_renewal_ends_nothing() -> Result<()> {
 
 #[tokio::test]
 async fn a_delayed_poll_times_a_renewal_from_its_response() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let server = &postgres.endpoints()[0];
     let (leaders_link, waiters_link) = (Proxy::to(server).await?, Proxy::to(server).await?);
     let (first, second) =
@@ -106,7 +107,7 @@ async fn a_delayed_poll_times_a_renewal_from_its_response() -> Result<()> {
 
 #[tokio::test]
 async fn a_waiter_with_a_short_ttl_waits_for_the_leaders_longer_one() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let link = Proxy::to(&postgres.endpoints()[0]).await?;
     let first = connect(&[link.endpoint()], &format!("ttl={}ms", ttl().as_millis() * 3)).await?;
     let leader = lead(&first, "e").await?;
@@ -116,8 +117,9 @@ async fn a_waiter_with_a_short_ttl_waits_for_the_leaders_longer_one() -> Result<
 }
 
 #[tokio::test]
+#[ignore = "extended: generates heavy load"]
 async fn twenty_dead_candidates_expire_together() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
     let open = format!("election.open_session(5, i, 0, {})", ttl().as_millis());
     let fleet = format!(
@@ -132,7 +134,7 @@ async fn twenty_dead_candidates_expire_together() -> Result<()> {
 
 #[tokio::test]
 async fn a_join_that_overlaps_the_start_of_an_epoch_does_not_win() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     connect(&postgres.endpoints(), LONG).await?.close().await?;
     postgres.sql(0, "SELECT election.open_session(5, i, 0, 60000) FROM generate_series(1, 2) i").await?;
     ensure!(

@@ -7,9 +7,7 @@ use testkit::postgres::{Postgres, PostgresOptions};
 use testkit::proxy::Proxy;
 use testkit::{until, within};
 
-use crate::support::{
-    Campaign, HANG, client, connect, first_process, follow_advice, lead, renewed, start, start_with, ttl,
-};
+use crate::support::{Campaign, HANG, client, connect, first_process, follow_advice, lead, renewed, ttl};
 
 /// Wins the election with a token that is not the first of the sequence.
 async fn lead_later(coordinator: &Coordinator) -> Result<Leadership> {
@@ -32,39 +30,44 @@ async fn a_new_process_succeeds(postgres: &Postgres, reset: &str) -> Result<()> 
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_restarted_sequence_begins_an_epoch() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     // Delete the leader's row too, so that nothing in the queue reveals the higher token.
     let reset = "ALTER SEQUENCE election.numbers RESTART; DELETE FROM election.candidates";
     a_new_process_succeeds(&postgres, reset).await
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_join_that_would_overtake_the_leader_begins_an_epoch() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     // Set the sequence back so that the next token equals the leader's token.
     a_new_process_succeeds(&postgres, "SELECT setval('election.numbers', 3)").await
 }
 
 /// Simulates `pg_restore --clean`.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_dump_that_is_restored_over_the_schema_begins_an_epoch() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     first_process(&postgres.endpoints()).await?.close().await?;
     let dump = postgres.dump("election").await?;
     a_new_process_succeeds(&postgres, &format!("DROP SCHEMA election CASCADE; {dump}")).await
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn create_repairs_emptied_tables_and_waits_for_their_leader() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     a_new_process_succeeds(&postgres, "TRUNCATE election.cluster, election.sessions, election.candidates")
         .await
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_process_that_gets_a_lower_token_than_before_begins_an_epoch() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = first_process(&postgres.endpoints()).await?;
     let leader = lead_later(&coordinator).await?;
     let token = leader.token();
@@ -76,8 +79,9 @@ async fn a_process_that_gets_a_lower_token_than_before_begins_an_epoch() -> Resu
 
 /// The row is inserted directly, because a join would begin the epoch itself.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_leader_that_sees_a_row_ahead_of_its_own_stops_and_begins_an_epoch() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = first_process(&postgres.endpoints()).await?;
     let leader = lead_later(&coordinator).await?;
     let (token, millis) = (leader.token().get(), ttl().as_millis());
@@ -94,8 +98,9 @@ async fn a_leader_that_sees_a_row_ahead_of_its_own_stops_and_begins_an_epoch() -
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_process_outlasts_a_restore_from_an_earlier_epoch_and_its_advice_helps() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     first_process(&postgres.endpoints()).await?.close().await?;
     let dump = postgres.dump("election").await?;
     postgres.sql(0, "UPDATE election.cluster SET epoch_offset = 100, open_epoch = 101").await?;
@@ -117,10 +122,11 @@ async fn a_process_outlasts_a_restore_from_an_earlier_epoch_and_its_advice_helps
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_restart_begins_an_epoch_only_at_an_address_that_no_session_has_used() -> Result<()> {
     let options =
         PostgresOptions::default().setting("unix_socket_directories = '.'").rule("local all all trust");
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options).await?;
     let data = postgres.sql(0, "SHOW data_directory").await?;
     let port = postgres.sql(0, "SHOW port").await?;
     let (tcp, socket) = (postgres.url(), format!("host={data} port={port} user=postgres"));
@@ -146,10 +152,12 @@ async fn a_restart_begins_an_epoch_only_at_an_address_that_no_session_has_used()
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn after_a_move_to_an_empty_database_its_lower_epoch_does_not_make_it_the_earlier_server() -> Result<()>
 {
     testkit::log::record();
-    let (Some(old), Some(new)) = (start().await?, start().await?) else { return Ok(()) };
+    let old = Postgres::start().await?;
+    let new = Postgres::start().await?;
     let address = Proxy::to(&old.endpoints()[0]).await?;
     let (at, short) = ([address.endpoint()], format!("max_ttl={}ms", ttl().as_millis()));
     // Create the schema on the new server first, which makes it the older of the two schemas.

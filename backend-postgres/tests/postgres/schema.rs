@@ -7,7 +7,7 @@ use testkit::postgres::Postgres;
 
 use crate::support::{
     Campaign, LONG, client, connect, connect_to, first_process, follow_advice, lead, make_fail, refused,
-    renewed, shows, start, ttl,
+    renewed, shows, ttl,
 };
 
 /// A query that lists the schema's columns and routines.
@@ -29,7 +29,7 @@ pub(crate) async fn grant_as_documented(postgres: &Postgres) -> Result<()> {
 
 #[tokio::test]
 async fn the_schema_matches_the_fixture_of_its_format() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     postgres.sql(0, &Config::default().migration()?).await?;
     let outline: String = client(&postgres.url()).await?.query_one(OUTLINE, &[]).await?.get(0);
     ensure!(
@@ -41,7 +41,7 @@ async fn the_schema_matches_the_fixture_of_its_format() -> Result<()> {
 
 #[tokio::test]
 async fn a_schema_of_another_format_is_refused_and_left_unchanged() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let migration = Config::default().migration()?;
     postgres.sql(0, &migration).await?;
     let url = format!("{}?create=yes", postgres.url());
@@ -67,7 +67,7 @@ async fn a_schema_of_another_format_is_refused_and_left_unchanged() -> Result<()
 
 #[tokio::test]
 async fn two_migrations_at_once_both_succeed() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let (first, migration) = (client(&postgres.url()).await?, Config::default().migration()?);
     first.batch_execute(&format!("BEGIN; {migration}")).await?;
     let commit = async {
@@ -79,7 +79,7 @@ async fn two_migrations_at_once_both_succeed() -> Result<()> {
 
 #[tokio::test]
 async fn the_migration_can_be_repeated_during_a_fenced_transaction() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = connect(&postgres.endpoints(), LONG).await?;
     let leader = lead(&coordinator, "e").await?;
     leader.save_checkpoint("1").await?;
@@ -95,7 +95,7 @@ async fn the_migration_can_be_repeated_during_a_fenced_transaction() -> Result<(
 
 #[tokio::test]
 async fn the_advice_for_a_ttl_above_the_limit_helps_while_a_leader_runs() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let leader = lead(&first_process(&postgres.endpoints()).await?, "e").await?;
     let url = format!("{}?create=yes&ttl=50s", postgres.url());
     follow_advice(&postgres, &connect_to(&url).await.unwrap_err()).await?;
@@ -105,7 +105,7 @@ async fn the_advice_for_a_ttl_above_the_limit_helps_while_a_leader_runs() -> Res
 
 #[tokio::test]
 async fn an_applications_table_or_function_of_the_same_name_is_left_alone() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     for object in [
         "TABLE election.sessions (id int)",
         "TABLE election.checkpoints (id int)",
@@ -120,7 +120,7 @@ async fn an_applications_table_or_function_of_the_same_name_is_left_alone() -> R
 
 #[tokio::test]
 async fn a_server_that_refuses_the_schema_is_quoted() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let signature = "pg_control_system(OUT system_identifier bigint, OUT other int)";
     make_fail(&postgres, signature, "55000", "not on this service").await?;
     let error = connect(&postgres.endpoints(), "timeout=500ms").await?.candidates("e").await.unwrap_err();
@@ -134,7 +134,7 @@ async fn a_server_that_refuses_the_schema_is_quoted() -> Result<()> {
 
 #[tokio::test]
 async fn the_documented_grants_suffice_where_public_may_execute_nothing() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     postgres
         .sql(0, "CREATE ROLE app LOGIN; ALTER DEFAULT PRIVILEGES REVOKE EXECUTE ON ROUTINES FROM PUBLIC")
         .await?;
@@ -158,7 +158,7 @@ async fn the_documented_grants_suffice_where_public_may_execute_nothing() -> Res
 
 #[tokio::test]
 async fn a_role_from_which_a_policy_hides_the_leader_is_refused() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     postgres.sql(0, "CREATE ROLE app LOGIN").await?;
     postgres.sql(0, &Config::default().migration()?).await?;
     grant_as_documented(&postgres).await?;
@@ -177,7 +177,7 @@ async fn a_role_from_which_a_policy_hides_the_leader_is_refused() -> Result<()> 
 
 #[tokio::test]
 async fn only_the_owner_can_repeat_the_migration() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     first_process(&postgres.endpoints()).await?.close().await?;
     postgres.sql(0, "CREATE ROLE app LOGIN").await?;
     grant_as_documented(&postgres).await?;
@@ -189,7 +189,7 @@ async fn only_the_owner_can_repeat_the_migration() -> Result<()> {
 
 #[tokio::test]
 async fn the_advice_for_an_altered_function_helps() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let coordinator = first_process(&postgres.endpoints()).await?;
     let alter = "CREATE OR REPLACE FUNCTION election.epoch_is_open(_epoch bigint) RETURNS boolean RETURN NULL::boolean";
     postgres.sql(0, alter).await?;

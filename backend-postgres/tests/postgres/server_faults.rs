@@ -4,16 +4,18 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, ensure};
+use election_conformance::assert_lost;
 use election_core::Loss;
 use testkit::WorkDir;
 use testkit::need::{self, Tool};
+use testkit::postgres::Postgres;
 use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
 use tokio::time::sleep;
 
 use crate::support::{
     Campaign, END_OTHER_CONNECTIONS, HANG, LONG, client, connect, connect_to, connect_two, lead,
-    lead_and_queue, renewed, rivals, shows, start, start_with, ttl,
+    lead_and_queue, renewed, rivals, shows, ttl,
 };
 
 #[tokio::test]
@@ -21,7 +23,7 @@ async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
     // Unless the backend overrides these server defaults, a crash loses the last ten seconds of commits.
     let options =
         PostgresOptions::default().setting("synchronous_commit = off").setting("wal_writer_delay = 10s");
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options).await?;
     let (first, second) = connect_two(&postgres.endpoints(), LONG).await?;
     let (leader, waiting) = lead_and_queue(&first, &second).await?;
     postgres.restart(0).await?;
@@ -31,14 +33,15 @@ async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_paused_server_ends_the_leadership_at_its_deadline() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let (first, second) = connect_two(&postgres.endpoints(), "").await?;
     let (leader, waiting) = lead_and_queue(&first, &second).await?;
     postgres.pause(0)?;
     sleep(ttl()).await;
     ensure!(leader.check().is_err(), "SAFETY BROKEN: {leader:?}");
-    assert_eq!(leader.check(), Err(Loss::Unproven));
+    assert_lost(leader.check(), Loss::Unproven);
     sleep(ttl()).await;
     postgres.resume(0)?;
     let _successor = waiting.succeeds(&leader).await?;
@@ -48,8 +51,9 @@ async fn a_paused_server_ends_the_leadership_at_its_deadline() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_silent_server_in_the_list_is_skipped() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let server = &postgres.endpoints()[0];
     let (first, second) = (Proxy::to(server).await?, Proxy::to(server).await?);
     let coordinator =
@@ -62,9 +66,10 @@ async fn a_silent_server_in_the_list_is_skipped() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_leadership_outlasts_a_reconnect_that_takes_longer_than_a_renewal_may() -> Result<()> {
     let options = PostgresOptions::default().setting("post_auth_delay = 1");
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options).await?;
     // A renewal times out after a quarter of the TTL, which here is just under the one-second login delay.
     let coordinator = connect(&postgres.endpoints(), "ttl=3900ms&timeout=20s").await?;
     let leader = lead(&coordinator, "e").await?;
@@ -74,8 +79,9 @@ async fn a_leadership_outlasts_a_reconnect_that_takes_longer_than_a_renewal_may(
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn without_its_synchronous_standby_no_process_leads_and_connections_do_not_pile_up() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
     let coordinator = connect(&postgres.endpoints(), "timeout=200ms").await?;
     let leader = lead(&coordinator, "e").await?;
     postgres.kill(1)?;
@@ -90,10 +96,9 @@ async fn without_its_synchronous_standby_no_process_leads_and_connections_do_not
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn steps_of_the_databases_clock_change_nothing() -> Result<()> {
-    if !need::has(Tool::Faketime) {
-        return Ok(());
-    }
+    need::require(Tool::Faketime)?;
     let folder = WorkDir::new("clock-")?;
     let file = folder.path().join("offset");
     fs::set_permissions(folder.path(), Permissions::from_mode(0o755))?;
@@ -105,9 +110,7 @@ async fn steps_of_the_databases_clock_change_nothing() -> Result<()> {
     let options =
         PostgresOptions::default().env("LD_PRELOAD", need::faketime().context("libfaketime")?.display());
     let options = options.env("FAKETIME_TIMESTAMP_FILE", file.display()).env("FAKETIME_NO_CACHE", 1);
-    let Some(postgres) = start_with(options.env("FAKETIME_DONT_FAKE_MONOTONIC", 1)).await? else {
-        return Ok(());
-    };
+    let postgres = Postgres::start_with(options.env("FAKETIME_DONT_FAKE_MONOTONIC", 1)).await?;
     let clock = async || {
         anyhow::Ok(postgres.sql(0, "SELECT extract(epoch FROM now())::bigint").await?.parse::<i64>()?)
     };
@@ -136,8 +139,9 @@ async fn steps_of_the_databases_clock_change_nothing() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn elections_go_on_while_vacuum_is_blocked() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let link = Proxy::to(&postgres.endpoints()[0]).await?;
     let second = connect(&postgres.endpoints(), LONG).await?;
     let old_snapshot = client(&postgres.url()).await?;
@@ -165,8 +169,9 @@ async fn elections_go_on_while_vacuum_is_blocked() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_process_that_can_only_renew_does_not_block_the_queue() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let second = connect(&postgres.endpoints(), LONG).await?;
     postgres.sql(0, "CREATE ROLE app LOGIN IN ROLE pg_read_all_data, pg_write_all_data").await?;
     let (server, millis) = (&postgres.endpoints()[0], ttl().as_millis());
@@ -182,8 +187,10 @@ async fn a_process_that_can_only_renew_does_not_block_the_queue() -> Result<()> 
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_running_process_does_not_move_to_an_unrelated_server() -> Result<()> {
-    let (Some(ours), Some(unrelated)) = (start().await?, start().await?) else { return Ok(()) };
+    let ours = Postgres::start().await?;
+    let unrelated = Postgres::start().await?;
     connect(&unrelated.endpoints(), LONG).await?.close().await?;
     let link = Proxy::to(&unrelated.endpoints()[0]).await?;
     link.sever();

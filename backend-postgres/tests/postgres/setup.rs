@@ -6,6 +6,7 @@ use anyhow::{Result, ensure};
 use election_core::{Coordinator, Credential, ErrorKind, TlsOptions};
 use election_postgres::{Config, RecordFence};
 use futures::future::try_join_all;
+use testkit::postgres::Postgres;
 use testkit::postgres::PostgresOptions;
 use testkit::proxy::Proxy;
 use testkit::tls::Certificates;
@@ -14,16 +15,15 @@ use tokio::io::{AsyncReadExt, AsyncWriteExt, copy_bidirectional};
 use tokio::net::{TcpListener, TcpStream};
 use tokio_postgres::config::SslMode;
 
-use crate::support::{
-    Campaign, HANG, LONG, client, connect, connect_to, lead, refused, start, start_with, ttl,
-};
+use crate::support::{Campaign, HANG, LONG, client, connect, connect_to, lead, refused, ttl};
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
     let options = PostgresOptions::default().rule("host all owner,guest all scram-sha-256");
     // The backend must override these server defaults.
     let options = options.setting("default_transaction_isolation = serializable").setting("search_path = ''");
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options).await?;
     let roles = "CREATE ROLE owner LOGIN PASSWORD 'secret'; CREATE ROLE guest LOGIN PASSWORD 'secret'";
     postgres.sql(0, &format!("{roles}; CREATE SCHEMA \"user\" AUTHORIZATION owner")).await?;
     let server = &postgres.endpoints()[0];
@@ -56,10 +56,11 @@ async fn ordinary_roles_create_and_use_the_schema() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn tls_verifies_the_server_and_presents_the_clients_certificate() -> Result<()> {
     let (ours, foreign) = (Certificates::new("app")?, Certificates::new("app")?);
     let options = PostgresOptions::default().rule("hostssl all app all cert").rule("host all app all reject");
-    let Some(postgres) = start_with(options.tls(&ours)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options.tls(&ours)).await?;
     connect(&postgres.endpoints(), LONG).await?;
     postgres.sql(0, "CREATE ROLE app LOGIN IN ROLE pg_read_all_data, pg_write_all_data").await?;
     let url = format!("postgres://app@{}/postgres?{LONG}", postgres.endpoints()[0]);
@@ -88,10 +89,11 @@ async fn tls_verifies_the_server_and_presents_the_clients_certificate() -> Resul
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_new_connection_uses_the_new_password_and_certificates() -> Result<()> {
     let (old, new) = (Certificates::new("app")?, Certificates::new("app")?);
     let options = PostgresOptions::default().rule("hostssl all app all scram-sha-256 clientcert=verify-full");
-    let Some(postgres) = start_with(options.tls(&old)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options.tls(&old)).await?;
     connect(&postgres.endpoints(), LONG).await?;
     postgres
         .sql(0, "CREATE ROLE app LOGIN PASSWORD 'old' IN ROLE pg_read_all_data, pg_write_all_data")
@@ -126,11 +128,10 @@ async fn a_new_connection_uses_the_new_password_and_certificates() -> Result<()>
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn tls_verifies_the_servers_name_unless_sslmode_is_weaker() -> Result<()> {
     let certificates = Certificates::new("app")?;
-    let Some(postgres) = start_with(PostgresOptions::default().tls(&certificates)).await? else {
-        return Ok(());
-    };
+    let postgres = Postgres::start_with(PostgresOptions::default().tls(&certificates)).await?;
     let server = postgres.endpoints().remove(0);
     let url = |server: &str, mode: &str| {
         let authority = certificates.authority();
@@ -163,9 +164,10 @@ async fn tls_verifies_the_servers_name_unless_sslmode_is_weaker() -> Result<()> 
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_handshake_that_was_cut_is_retried_although_the_server_refuses_plain_text() -> Result<()> {
     let options = PostgresOptions::default().rule("hostnossl all app all reject");
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options).await?;
     let (listener, server) = (TcpListener::bind("127.0.0.1:0").await?, postgres.endpoints().remove(0));
     let url = format!("postgres://app@{}/postgres?{LONG}", listener.local_addr()?);
     tokio::spawn(async move {
@@ -191,8 +193,8 @@ async fn a_handshake_that_was_cut_is_retried_although_the_server_refuses_plain_t
 
 #[tokio::test]
 async fn a_url_with_unrelated_servers_is_refused() -> Result<()> {
-    let related = start_with(PostgresOptions::default().nodes(2)).await?;
-    let (Some(related), Some(unrelated)) = (related, start().await?) else { return Ok(()) };
+    let related = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
+    let unrelated = Postgres::start().await?;
     let (servers, other) = (related.endpoints(), &unrelated.endpoints()[0]);
     // The mismatch must be detected with a standby as well as with a primary.
     for server in &servers {
@@ -203,9 +205,10 @@ async fn a_url_with_unrelated_servers_is_refused() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_silent_server_does_not_hide_that_another_rejects_the_password() -> Result<()> {
     let options = PostgresOptions::default().rule("host all app all scram-sha-256");
-    let Some(postgres) = start_with(options).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options).await?;
     connect(&postgres.endpoints(), LONG).await?.close().await?;
     postgres
         .sql(0, "CREATE ROLE app LOGIN PASSWORD 'secret' IN ROLE pg_read_all_data, pg_write_all_data")
@@ -236,8 +239,9 @@ async fn a_silent_server_does_not_hide_that_another_rejects_the_password() -> Re
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn prismas_schema_does_not_become_another_election() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     postgres.sql(0, "CREATE SCHEMA shop; CREATE TABLE shop._prisma_migrations ()").await?;
     for schema in ["public", "shop"] {
         let url = format!("{}?{LONG}&schema={schema}", postgres.url());

@@ -7,7 +7,7 @@ use testkit::postgres::{Postgres, PostgresOptions};
 use testkit::proxy::Proxy;
 use tokio::time::timeout;
 
-use crate::support::{Campaign, HANG, connect, first_process, lead, renewed, shows, start, start_with, ttl};
+use crate::support::{Campaign, HANG, connect, first_process, lead, renewed, shows, ttl};
 
 /// Starts processes one after another until one of them succeeds `former`. Each process campaigns for a fifth
 /// of `former`'s TTL. It is then cut off if `is_killed` is true, and closed otherwise.
@@ -41,16 +41,18 @@ async fn cut_off_leader(postgres: &Postgres) -> Result<Leadership> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn short_campaigns_together_outlast_a_dead_leader() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     relay(&postgres.endpoints()[0], &cut_off_leader(&postgres).await?, false).await
 }
 
 /// The test makes the database's clock report every session as overdue, so only the stored expiry timers
 /// protect the leader.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn short_campaigns_never_outlast_a_leader_that_renews() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let leader = lead(&first_process(&postgres.endpoints()).await?, "e").await?;
     let always = "RETURNS boolean LANGUAGE sql AS 'SELECT true'";
     postgres
@@ -66,8 +68,9 @@ async fn short_campaigns_never_outlast_a_leader_that_renews() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn short_campaigns_together_open_the_epoch_of_a_promotion() -> Result<()> {
-    let Some(postgres) = start_with(PostgresOptions::default().nodes(2)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
     let servers = postgres.endpoints();
     let leader = lead(&first_process(&servers[..1]).await?, "e").await?;
     postgres.promote(1).await?;
@@ -75,8 +78,9 @@ async fn short_campaigns_together_open_the_epoch_of_a_promotion() -> Result<()> 
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn processes_that_are_killed_leave_their_timers_behind() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let leader = cut_off_leader(&postgres).await?;
     let server = &postgres.endpoints()[0];
     // The killed processes leave their own rows in the queue, so possibly none of them wins. Only the removal
@@ -91,8 +95,9 @@ async fn processes_that_are_killed_leave_their_timers_behind() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_only_try_of_a_process_wins_behind_a_leader_that_is_long_dead() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     let leader = cut_off_leader(&postgres).await?;
     // Make the leader look long dead. A step of the database's clock has the same effect, so the leader is in
     // fact still valid.
@@ -105,8 +110,9 @@ async fn the_only_try_of_a_process_wins_behind_a_leader_that_is_long_dead() -> R
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn single_tries_together_open_an_epoch() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     first_process(&postgres.endpoints()).await?.close().await?;
     postgres.sql(0, "UPDATE election.cluster SET epoch_offset = 100").await?;
     let begun = Instant::now();

@@ -3,18 +3,20 @@
 use anyhow::{Context, Result, ensure};
 use sqlx::postgres::PgConnectOptions;
 use sqlx::{ConnectOptions, Connection};
+use testkit::postgres::Postgres;
 use testkit::postgres::PostgresOptions;
 use testkit::tls::Certificates;
 
-use crate::support::{LONG, connect, connect_to, lead, start, start_with};
+use crate::support::{LONG, connect, connect_to, lead};
 
 /// An SQL expression that returns the settings of the server process that evaluates it.
 const SETTINGS: &str = "concat_ws(' | ', current_user, current_database(), current_setting('search_path'), \
                         current_setting('work_mem'), current_setting('application_name'))";
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_server_sees_the_same_settings() -> Result<()> {
-    let Some(postgres) = start().await? else { return Ok(()) };
+    let postgres = Postgres::start().await?;
     connect(&postgres.endpoints(), LONG).await?.close().await?;
     let note = format!("ALTER TABLE election.sessions ADD settings text DEFAULT {SETTINGS}");
     postgres.sql(0, &note).await?;
@@ -44,10 +46,11 @@ async fn the_server_sees_the_same_settings() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn its_names_for_the_files_of_tls_are_known() -> Result<()> {
     let files = Certificates::new("app")?;
     let options = PostgresOptions::default().rule("hostssl all app all cert").rule("host all app all reject");
-    let Some(postgres) = start_with(options.tls(&files)).await? else { return Ok(()) };
+    let postgres = Postgres::start_with(options.tls(&files)).await?;
     postgres.sql(0, "CREATE ROLE app LOGIN SUPERUSER").await?;
     let [ca, cert, key] = [files.authority(), files.client_certificate(), files.client_key()];
     let (ca, cert, key, server) = (ca.display(), cert.display(), key.display(), &postgres.endpoints()[0]);

@@ -8,7 +8,6 @@ use election_conformance::assert_not_expired;
 use election_core::{BoxError, Candidate, Coordinator, ErrorKind, Leadership};
 use election_postgres::Adapter;
 use election_postgres::Config;
-use testkit::need::{self, Tool};
 use testkit::postgres::{PgBouncer, Postgres, PostgresOptions};
 use testkit::proxy::Proxy;
 use testkit::service::slowed;
@@ -35,26 +34,16 @@ pub(crate) fn ttl() -> Duration {
     slowed(Duration::from_millis(1500))
 }
 
-/// Starts the servers. Returns `None` if PostgreSQL is not installed.
-pub(crate) async fn start_with(options: PostgresOptions) -> Result<Option<Postgres>> {
-    Ok(if need::has(Tool::Postgres) { Some(Postgres::start_with(options).await?) } else { None })
-}
-
-pub(crate) async fn start() -> Result<Option<Postgres>> {
-    start_with(PostgresOptions::default()).await
-}
-
-/// Starts a server behind PgBouncer, with a pool of `size` connections. Returns `None` if PostgreSQL or
-/// PgBouncer is not installed.
-pub(crate) async fn start_with_pooler(size: usize) -> Result<Option<(Postgres, PgBouncer)>> {
-    let Some(postgres) = start().await?.filter(|_| need::has(Tool::PgBouncer)) else { return Ok(None) };
+/// Starts a server behind PgBouncer, with a pool of `size` connections.
+pub(crate) async fn start_with_pooler(size: usize) -> Result<(Postgres, PgBouncer)> {
+    let postgres = Postgres::start().await?;
     let pooler = PgBouncer::start(&postgres, size).await?;
-    Ok(Some((postgres, pooler)))
+    Ok((postgres, pooler))
 }
 
 /// Starts a primary and an asynchronous standby.
-pub(crate) async fn asynchronous_pair() -> Result<Option<Postgres>> {
-    start_with(PostgresOptions::default().nodes(2).asynchronous()).await
+pub(crate) async fn asynchronous_pair() -> Result<Postgres> {
+    Postgres::start_with(PostgresOptions::default().nodes(2).asynchronous()).await
 }
 
 /// Connects as the administrator, and creates the schema. `parameters` override the defaults.

@@ -29,11 +29,13 @@ pub(crate) enum WorkerEvent {
 pub(crate) struct Worker(Process);
 
 impl Worker {
-    /// Starts a process that campaigns for `election` in a loop. The test binary must have a test named
+    /// Starts a process that campaigns for `election` in a loop. The test binary must have an ignored test named
     /// `a_worker` that calls [`work`].
     pub(crate) fn start(url: &str, election: &str, log: PathBuf) -> Self {
         let mut command = Command::new(std::env::current_exe().unwrap());
-        command.args(["--exact", "a_worker", "--nocapture"]).env(JOB, format!("{url} {election}"));
+        command
+            .args(["--exact", "a_worker", "--ignored", "--nocapture"])
+            .env(JOB, format!("{url} {election}"));
         Self(Process::start(&mut command, "info", log))
     }
 
@@ -72,9 +74,9 @@ impl Worker {
     }
 }
 
-/// In a worker process, campaigns until the process is killed. In any other process, returns immediately.
+/// Campaigns until the worker process is killed.
 pub(crate) async fn work() {
-    let Ok(job) = std::env::var(JOB) else { return };
+    let job = std::env::var(JOB).unwrap();
     let (url, election) = job.split_once(' ').unwrap();
     let filter = tracing_subscriber::EnvFilter::from_default_env();
     tracing_subscriber::fmt().with_env_filter(filter).with_ansi(false).with_writer(std::io::stderr).init();

@@ -117,9 +117,7 @@ async fn an_administrator_sees_and_changes_a_group() {
 /// status therefore does not prove that it is healthy.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_member_that_is_cut_off_and_a_group_without_a_quorum_are_not_healthy() {
-    if !need::has(Tool::Namespaces) {
-        return;
-    }
+    need::require(Tool::Namespaces).unwrap();
     let net = Net::new().unwrap();
     let hosts = net.hosts("member", 3).unwrap();
     let options = RaftOptions::new(env!("CARGO_BIN_EXE_raft-node")).profile("wan").on(hosts.clone());

@@ -152,6 +152,7 @@ async fn a_leadership_outlives_the_handles_it_was_won_with() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: measures speed"]
 async fn a_handover_past_a_hanging_raft_leader_takes_less_than_the_ttl() {
     let mut cluster = Cluster::start("profile=wan");
     let ttl = 4 * TTL;

@@ -107,9 +107,7 @@ fn the_unit_starts_a_member_where_it_may_write() {
 
 #[test]
 fn systemd_finds_nothing_wrong_with_the_unit() {
-    if !need::has(Tool::SystemdAnalyze) {
-        return;
-    }
+    need::require(Tool::SystemdAnalyze).unwrap();
     let path = Path::new(env!("CARGO_MANIFEST_DIR")).join("deploy/raft-node.service");
     let ran = Command::new("systemd-analyze").arg("verify").arg(&path).output().unwrap();
     let said = String::from_utf8_lossy(&ran.stderr);

@@ -23,6 +23,7 @@ mod tls;
 
 /// The entry point of [`common::worker::Worker`] processes.
 #[tokio::test]
+#[ignore = "the entry point of a child process"]
 async fn a_worker() {
     common::worker::work().await;
 }

@@ -329,7 +329,7 @@ async fn members_that_lost_their_disks_form_no_second_group() {
     // Long enough for many Raft elections.
     tokio::time::sleep(Duration::from_secs(4)).await;
     for id in [1, 2] {
-        assert!(!is_raft_leader(&cluster.log_path(id)), "node {id} leads a second group");
+        assert!(!is_raft_leader(&cluster.log_path(id)), "SAFETY BROKEN: node {id} leads a second group");
     }
     cluster.resume(3);
     refused(&mut cluster);

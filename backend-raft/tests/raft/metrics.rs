@@ -154,6 +154,7 @@ async fn an_idle_session_is_renewed_once_a_period_whatever_it_leads() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: measures batching under load"]
 async fn concurrent_reads_share_a_quorum_round() {
     const OBSERVERS: u32 = 500;
     let (cluster, addresses, _nodes) = start("profile=wan");
@@ -177,6 +178,7 @@ async fn concurrent_reads_share_a_quorum_round() {
 
 /// Group commit: concurrent campaigns and resignations share an fsync on each member.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: measures batching under load"]
 async fn concurrent_writes_share_an_fsync() {
     /// Each client has its own session.
     const CLIENTS: usize = 4;

@@ -11,9 +11,7 @@ use testkit::need::{self, Tool};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_certificates_of_the_readme_form_a_group() {
-    if !need::has(Tool::OpenSsl) {
-        return;
-    }
+    need::require(Tool::OpenSsl).unwrap();
     let readme = include_str!("../../README.md");
     let (_, block) = readme.split_once("```bash\n").unwrap();
     let (script, _) = block.split_once("```").unwrap();

@@ -124,7 +124,11 @@ async fn a_restored_group_keeps_its_checkpoints_and_issues_higher_tokens() {
     // With member 1 down, the quorum needs member 3, which was restored from the oldest copy.
     assert!(cluster.terminate(1).success());
     let successor = win(&client, "e").await;
-    assert_eq!(successor.load_checkpoint().await.unwrap(), saved);
+    assert_eq!(
+        successor.load_checkpoint().await.unwrap(),
+        saved,
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
 }
 
 /// A restarted member remembers the last Raft leader from its disk. That alone must not make it ready.

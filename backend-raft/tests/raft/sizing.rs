@@ -22,6 +22,7 @@ fn usage(pid: u32) -> (u64, u64, u64) {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+#[ignore = "extended: measures memory and disk use under load"]
 async fn sessions_and_elections_take_little() {
     let (sessions, elections) = (env_or("SESSIONS", 20usize), env_or("ELECTIONS", 200usize));
     let mut cluster =

@@ -15,7 +15,8 @@ use tokio::time::sleep;
 use super::world::{Cells, Paused, Process, TTL, World, paused, random_faults, seeds};
 use crate::cells::{ElectionCell, SessionCell, encode};
 
-conformance_tests!(run = on_many_seeds);
+// The simulated store has no watches that could leak, and no other process can reach it after a restart.
+conformance_tests!(run = on_many_seeds, without = [leaks, restart]);
 
 fn on_many_seeds(_: Needs, law: Law) {
     for seed in seeds() {
@@ -68,11 +69,8 @@ impl Fixture for Faulty {
         self.start(None).await
     }
 
-    async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn election_conformance::Process>> {
-        if !cfg!(target_os = "linux") {
-            return None;
-        }
-        Some(self.start(Some(SessionFile::new(path, "").unwrap())).await)
+    async fn process_with_session_file(&self, path: &Path) -> Box<dyn election_conformance::Process> {
+        self.start(Some(SessionFile::new(path, "").unwrap())).await
     }
 
     async fn revoker(&self) -> election_core::backend::Revoker {
@@ -92,20 +90,15 @@ impl Fixture for Faulty {
         self.read(election).queue.len()
     }
 
-    async fn watches(&self) -> Option<usize> {
-        Some(0)
-    }
-
     async fn delete_record(&self, election: &ElectionName, token: FencingToken) {
         self.edit(election, |cell| assert_eq!(cell.queue.remove(0).token, Some(token.get())));
     }
 
-    async fn delete_last_record(&self, election: &ElectionName) -> bool {
+    async fn delete_last_record(&self, election: &ElectionName) {
         // Let the join finish. A candidate that has not received the response to its join would rightly join
         // again.
         sleep(TTL / 4).await;
         self.edit(election, |cell| drop(cell.queue.pop()));
-        true
     }
 
     /// Writes an empty cell instead of deleting it. On this store, any delayed swap would succeed after a

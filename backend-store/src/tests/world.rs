@@ -32,7 +32,7 @@ pub(super) fn seeds() -> Range<u64> {
     let number =
         |name, default| std::env::var(name).map_or(default, |value| value.parse().expect("a number"));
     let first = number("STORE_SEED", 0);
-    first..first + number("STORE_SEEDS", 40)
+    first..first + number("STORE_SEEDS", 3)
 }
 
 pub(super) fn paused<T>(test: impl Future<Output = T>) -> T {

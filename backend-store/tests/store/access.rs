@@ -5,6 +5,7 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use election_core::ErrorKind;
+use testkit::minio::Minio;
 use testkit::minio::{ACCESS_KEY, SECRET};
 use testkit::ports::Port;
 use testkit::redis::RedisOptions;
@@ -13,7 +14,7 @@ use testkit::tls::Certificates;
 
 use crate::support::{
     ELECTION, LONG_TTL, PATIENCE, ROOT, connect, hands_over, lead, lead_once, on_redis_and_valkey, refused,
-    renewed, short_ttl, start_minio, start_redis, url_of,
+    renewed, short_ttl, start_redis, url_of,
 };
 
 fn with_login(url: &str, login: &str) -> String {
@@ -128,8 +129,9 @@ async fn tls_checks_the_certificates_of_both_sides(options: RedisOptions) -> Res
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn minio_refuses_a_wrong_key() -> Result<()> {
-    let Some(server) = start_minio().await? else { return Ok(()) };
+    let server = Minio::start().await?;
     let url = url_of(&server, LONG_TTL);
     for url in [url.replace(SECRET, "hunter2"), url.replacen(ACCESS_KEY, "nobody", 1)] {
         let shown = refused(&url, ErrorKind::PermissionDenied, "credentials").await?;
@@ -139,8 +141,9 @@ async fn minio_refuses_a_wrong_key() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn https_checks_the_certificate_of_minio() -> Result<()> {
-    let Some(server) = start_minio().await? else { return Ok(()) };
+    let server = Minio::start().await?;
     let (ours, others) = (Certificates::new("app")?, Certificates::new("app")?);
     server.restart_with_tls(&ours).await?;
     let url = url_of(&server, LONG_TTL).replace("http:", "https:");

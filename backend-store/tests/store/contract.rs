@@ -7,13 +7,12 @@ use anyhow::{Context, Result};
 use election_conformance::large;
 use election_recipes::schedule::{Job, Run, Schedule};
 use election_store::{Config, Objects, check};
+use testkit::minio::Minio;
 use testkit::redis::RedisOptions;
 use testkit::within;
 use tokio::sync::mpsc;
 
-use crate::support::{
-    LONG_TTL, PATIENCE, connect, on_redis_and_valkey, short_ttl, start_minio, start_redis, url_of,
-};
+use crate::support::{LONG_TTL, PATIENCE, connect, on_redis_and_valkey, short_ttl, start_redis, url_of};
 
 on_redis_and_valkey!(the_check_passes);
 async fn the_check_passes(options: RedisOptions) -> Result<()> {
@@ -22,12 +21,14 @@ async fn the_check_passes(options: RedisOptions) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_check_passes_on_minio() -> Result<()> {
-    let Some(server) = start_minio().await? else { return Ok(()) };
+    let server = Minio::start().await?;
     Ok(check(url_of(&server, LONG_TTL).parse::<election_store::s3::Config>()?).await?)
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_check_passes_on_an_object_store_of_the_application() -> Result<()> {
     let client = Arc::new(object_store::memory::InMemory::new());
     Ok(check(Config::new(move || large(std::future::ready(Ok(Objects::new(client.clone(), "app")))))).await?)
@@ -64,7 +65,8 @@ async fn a_job_repeats_no_tick_in_a_handover(options: RedisOptions) -> Result<()
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_job_repeats_no_tick_in_a_handover_on_minio() -> Result<()> {
-    let Some(server) = start_minio().await? else { return Ok(()) };
+    let server = Minio::start().await?;
     run_job(&url_of(&server, short_ttl())).await
 }

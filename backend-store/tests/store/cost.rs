@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use anyhow::Result;
 use election_core::Candidate;
 use futures::TryStreamExt;
+use testkit::minio::Minio;
 use testkit::redis::RedisOptions;
 use testkit::store::Cells;
 use testkit::within;
@@ -15,7 +16,7 @@ use tokio::time::sleep;
 
 use crate::support::{
     ELECTION, LONG_TTL, PATIENCE, ROOT, connect, hands_over, lead, on_redis_and_valkey, queued, short_ttl,
-    start_minio, start_redis,
+    start_redis,
 };
 
 on_redis_and_valkey!(a_campaign_is_two_requests);
@@ -90,7 +91,7 @@ async fn relay(mut client: TcpStream, server: String, count: Arc<AtomicUsize>) -
 }
 
 async fn three_idle_processes(elections: usize) -> Result<()> {
-    let Some(server) = start_minio().await? else { return Ok(()) };
+    let server = Minio::start().await?;
     let (ttl, mut processes, mut campaigns) = (short_ttl() * 2, Vec::new(), Vec::new());
     for place in 1..=3 {
         let (address, count) = count_requests(server.authority()).await?;
@@ -117,11 +118,13 @@ async fn three_idle_processes(elections: usize) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: measures resource use"]
 async fn an_idle_process_sends_minio_at_most_twenty_requests_per_ttl() -> Result<()> {
     three_idle_processes(1).await
 }
 
 #[tokio::test]
+#[ignore = "extended: measures resource use"]
 async fn a_hundred_idle_elections_cost_no_more() -> Result<()> {
     three_idle_processes(100).await
 }

@@ -45,7 +45,8 @@ async fn survives(
     assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
     assert!(new.token() > old.token(), "SAFETY BROKEN: tokens out of order");
     let checkpoint = new.load_checkpoint().await?;
-    assert!(checkpoint.may_be_stale && checkpoint.value == left, "{checkpoint:?}");
+    assert!(checkpoint.may_be_stale, "SAFETY BROKEN: a lost save is not reported: {checkpoint:?}");
+    assert_eq!(checkpoint.value, left);
     new.save_checkpoint("new").await?;
     assert!(!new.load_checkpoint().await?.may_be_stale);
     Ok(())

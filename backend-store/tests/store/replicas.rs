@@ -94,7 +94,8 @@ async fn fails_over(options: RedisOptions, failover: Failover) -> Result<()> {
     assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
     assert!(new.token() > old.token(), "SAFETY BROKEN: tokens out of order");
     let checkpoint = new.load_checkpoint().await?;
-    assert!(checkpoint.may_be_stale && checkpoint.value == "early", "{checkpoint:?}");
+    assert!(checkpoint.may_be_stale, "SAFETY BROKEN: a lost save is not reported: {checkpoint:?}");
+    assert_eq!(checkpoint.value, "early");
 
     // The old leader's process must find the new primary, and must not be elected by the old one before that.
     let elector = process.elector(ELECTION)?;
@@ -109,7 +110,7 @@ async fn fails_over(options: RedisOptions, failover: Failover) -> Result<()> {
         Ok(elector.campaign(Candidate::default()).await.ok())
     })
     .await?;
-    assert_eq!(again.load_checkpoint().await?.value, "new");
+    assert_eq!(again.load_checkpoint().await?.value, "new", "SAFETY BROKEN: an acknowledged save was lost");
     Ok(())
 }
 
@@ -129,7 +130,7 @@ async fn one_leads_through_a_planned_failover(options: RedisOptions) -> Result<(
     trials(options, Failover::Planned).await
 }
 
-on_redis_and_valkey!(one_leads_if_the_leader_is_cut_off_with_the_old_primary);
+on_redis_and_valkey!(one_leads_if_the_leader_is_cut_off_with_the_old_primary, in_ci);
 async fn one_leads_if_the_leader_is_cut_off_with_the_old_primary(options: RedisOptions) -> Result<()> {
     trials(options, Failover::Partition).await
 }
@@ -140,11 +141,9 @@ async fn one_leads_if_the_address_follows_a_failover_late(options: RedisOptions)
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_stale_address_fails_renewals_but_ends_no_session() -> Result<()> {
     let options = RedisOptions::new();
-    if !options.is_installed() {
-        return Ok(());
-    }
     testkit::log::record();
     let (old, _) = start_redis(options.clone(), max_ttl()).await?;
     let (new, _) = start_redis(options, max_ttl()).await?;

@@ -3,6 +3,7 @@
 use anyhow::Result;
 use election_core::ErrorKind::InvalidConfig;
 use testkit::minio::BUCKET;
+use testkit::minio::Minio;
 use testkit::ports::Port;
 use testkit::redis::{Redis, RedisOptions};
 use testkit::store::Cells;
@@ -11,8 +12,8 @@ use tokio::net::tcp::{OwnedReadHalf, OwnedWriteHalf};
 use tokio::net::{TcpListener, TcpStream};
 
 use crate::support::{
-    LONG_TTL, PATIENCE, ROOT, connect, lead, lead_once, on_redis_and_valkey, refused, short_ttl, start_minio,
-    start_redis, start_replica, url_of,
+    LONG_TTL, PATIENCE, ROOT, connect, lead, lead_once, on_redis_and_valkey, refused, short_ttl, start_redis,
+    start_replica, url_of,
 };
 
 on_redis_and_valkey!(a_unix_socket_is_an_address);
@@ -72,16 +73,18 @@ async fn a_root_of_another_type_or_max_ttl_is_refused(options: RedisOptions) -> 
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_missing_bucket_is_refused() -> Result<()> {
-    let Some(server) = start_minio().await? else { return Ok(()) };
+    let server = Minio::start().await?;
     refused(&url_of(&server, LONG_TTL).replace(BUCKET, "missing"), InvalidConfig, "NoSuchBucket")
         .await
         .map(drop)
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_bucket_that_disappears_after_connect_is_retried() -> Result<()> {
-    let Some(server) = start_minio().await? else { return Ok(()) };
+    let server = Minio::start().await?;
     let process = connect(&url_of(&server, short_ttl())).await?;
     let leader = lead(&process).await?;
     let (bucket, moved) = (server.folder().join("data").join(BUCKET), server.folder().join("moved"));
@@ -141,8 +144,9 @@ async fn a_rejected_script_is_retried_only_if_the_cause_is_transient(options: Re
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_store_that_rejects_its_own_etags_is_refused() -> Result<()> {
-    let Some(server) = start_minio().await? else { return Ok(()) };
+    let server = Minio::start().await?;
     // The request's `If-Match` is signed, so the proxy changes the ETag in the response instead.
     let url = rewriting(&server, "ETag: \"", "ETag: \"x").await?;
     refused(&url, InvalidConfig, "If-Match").await.map(drop)

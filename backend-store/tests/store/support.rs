@@ -4,8 +4,6 @@ use std::time::Duration;
 
 use anyhow::{Context, Result};
 use election_core::{Candidate, Coordinator, ErrorKind, Leadership};
-use testkit::minio::Minio;
-use testkit::need::{self, Tool};
 use testkit::redis::{Redis, RedisOptions};
 use testkit::service::slowed;
 use testkit::store::Cells;
@@ -21,23 +19,25 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(600);
 
 /// Generates the tests `NAME::redis` and `NAME::valkey` from `async fn NAME(RedisOptions) -> Result<()>`.
+/// Both are extended tests, but with `in_ci` CI runs the one on Redis.
 macro_rules! on_redis_and_valkey {
     ($test:ident) => {
+        $crate::support::on_redis_and_valkey!($test, in_ci #[ignore = "extended: exceeds CI's time budget"]);
+    };
+    ($test:ident, in_ci $(#[$on_redis:meta])?) => {
         mod $test {
             use testkit::redis::RedisOptions;
 
-            async fn run(options: RedisOptions) -> anyhow::Result<()> {
-                if options.is_installed() { super::$test(options).await } else { Ok(()) }
-            }
-
             #[tokio::test]
+            $(#[$on_redis])?
             async fn redis() -> anyhow::Result<()> {
-                run(RedisOptions::new()).await
+                super::$test(RedisOptions::new()).await
             }
 
             #[tokio::test]
+            #[ignore = "extended: needs Valkey"]
             async fn valkey() -> anyhow::Result<()> {
-                run(RedisOptions::new().valkey()).await
+                super::$test(RedisOptions::new().valkey()).await
             }
         }
     };
@@ -56,10 +56,6 @@ pub(crate) async fn start_redis(options: RedisOptions, ttl: Duration) -> Result<
     server.open(ROOT, ttl).await?;
     let url = url_of(&server, ttl);
     Ok((server, url))
-}
-
-pub(crate) async fn start_minio() -> Result<Option<Minio>> {
-    if need::has(Tool::Minio) { Minio::start().await.map(Some) } else { Ok(None) }
 }
 
 /// Starts a server that replicates `primary` through `address`, and waits for the initial synchronisation.

@@ -10,7 +10,6 @@ use election_core::{
 };
 use election_zk::Config;
 use futures::StreamExt;
-use testkit::need::{self, Tool};
 use testkit::proxy::Proxy;
 use testkit::zk::{Zk, ZkAdmin, ZkOptions};
 use tokio::task::JoinHandle;
@@ -109,13 +108,13 @@ pub async fn records(admin: &ZkAdmin, election: &str, count: usize) -> Vec<testk
     .await
 }
 
-/// Starts servers. Returns `None` if ZooKeeper is not installed, which is a failure in CI.
-pub async fn start_with(options: ZkOptions) -> Option<Zk> {
-    if need::has(Tool::ZooKeeper) { Some(Zk::start(options).await.unwrap()) } else { None }
+/// Starts servers.
+pub async fn start_with(options: ZkOptions) -> Zk {
+    Zk::start(options).await.unwrap()
 }
 
 /// Like [`start_with`], for one server with default settings.
-pub async fn single() -> Option<Zk> {
+pub async fn single() -> Zk {
     start_with(ZkOptions::new()).await
 }
 

@@ -21,7 +21,7 @@ async fn dropped_after(time: Duration, elector: &Arc<dyn Elector>) -> bool {
 /// A campaign runs on its own task, so vary the time of the drop instead of the number of polls.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_dropped_at_any_time_leaves_nothing() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let queued = elector(&coordinator, "queued");
@@ -44,7 +44,7 @@ async fn a_campaign_dropped_at_any_time_leaves_nothing() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_dropped_before_the_response_is_withdrawn_after_it() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let elector = elector(&coordinator, "slow");
@@ -62,7 +62,7 @@ async fn a_campaign_dropped_before_the_response_is_withdrawn_after_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_create_whose_reply_was_lost_is_found_again() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let elector = elector(&coordinator, "lost");
@@ -98,7 +98,7 @@ async fn a_create_whose_reply_was_lost_is_found_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_create_that_arrives_after_its_campaign_has_timed_out_is_removed() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
     let coordinator = open(&format!("zk://{}?ttl=40s&timeout=1s", proxy.endpoint())).await;
@@ -121,7 +121,7 @@ async fn a_create_that_arrives_after_its_campaign_has_timed_out_is_removed() {
 /// the head of the queue until the session ended.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_create_that_never_arrived_is_retried_and_wins() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let elector = elector(&coordinator, "never");
@@ -145,7 +145,7 @@ async fn a_create_that_never_arrived_is_retried_and_wins() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_resign_that_cannot_be_confirmed_ends_within_the_timeout() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 4000).await;
     let leader = campaign(&elector(&coordinator, "dead"), "a").await;
     let handle = leader.handle();

@@ -18,7 +18,7 @@ async fn stored(admin: &ZkAdmin, path: &str) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_servers_refuse_a_save_before_the_leader_knows_that_it_is_deposed() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let leader = campaign(&elector(&coordinator, "e"), "a").await;
@@ -35,7 +35,7 @@ async fn the_servers_refuse_a_save_before_the_leader_knows_that_it_is_deposed() 
     };
     let before = transactions().await;
     tokio::select! {
-        saved = leader.save_checkpoint("deposed") => assert!(saved.is_err()),
+        saved = leader.save_checkpoint("deposed") => assert!(saved.is_err(), "SAFETY BROKEN: a deposed leader has saved"),
         () = eventually("the save", async || transactions().await != before) => {}
     }
     let found = stored(&admin, &format!("{CHECKPOINTS}/e")).await;
@@ -44,7 +44,7 @@ async fn the_servers_refuse_a_save_before_the_leader_knows_that_it_is_deposed() 
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn saves_go_on_after_a_lost_response_and_after_a_deletion() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let (proxy, coordinator) = proxied(&zk, 40_000).await;
     let leader = campaign(&elector(&coordinator, "e"), "a").await;
@@ -74,7 +74,7 @@ async fn saves_go_on_after_a_lost_response_and_after_a_deletion() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin_as("admin", "secret").await.unwrap();
     admin.create(CHECKPOINTS, b"").await.unwrap();
     admin.protect(CHECKPOINTS).await.unwrap();
@@ -109,7 +109,7 @@ async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn checkpoints_are_as_open_as_their_root() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let stranger = zk.admin().await.unwrap();
     let save = async |user: &str, root: &str| {
         let coordinator = open(&format!("zk://{user}:secret@{}?ttl=20s&root={root}", zk.authority())).await;
@@ -140,7 +140,7 @@ async fn checkpoints_are_as_open_as_their_root() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_checkpoint_is_saved_listed_and_removed_under_a_chroot() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     admin.create("/chroot", b"").await.unwrap();
     let config: Config = format!("zk://{}?ttl=20s", zk.authority()).parse().unwrap();

@@ -15,7 +15,7 @@ use zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn znodes_created_with_credentials_are_denied_to_other_users() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     // Create a root znode that is open to all users.
     zk.admin().await.unwrap().create(ROOT, b"").await.unwrap();
     let url = |userinfo: &str| format!("zk://{userinfo}{}?ttl=20s&timeout=10s", zk.authority());
@@ -46,7 +46,7 @@ async fn znodes_created_with_credentials_are_denied_to_other_users() {
 /// deletion.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let plain = connect(&zk.authority(), 20_000).await;
     // This creates the root and the election's znode, open to all.
     let elector = elector(&plain, "open");
@@ -61,7 +61,7 @@ async fn a_campaign_fails_if_its_predecessor_is_unreadable() {
 /// If the session continued, the record would block the election for as long as the session is renewed.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_undeletable_record_ends_its_session() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zookeeper_client::Client::connector().connect(&zk.authority()).await.unwrap();
     admin.create(ROOT, b"", &CreateMode::Persistent.with_acls(Acls::anyone_all())).await.unwrap();
     let all_but_delete = [Acl::new(
@@ -86,7 +86,7 @@ async fn an_undeletable_record_ends_its_session() {
 /// was already deleted together with its parent znode.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn losing_access_to_one_election_does_not_affect_the_others() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 20_000).await;
     let kept = campaign(&elector(&coordinator, "kept"), "a").await;
     let lost = campaign(&elector(&coordinator, "lost"), "a").await;
@@ -102,7 +102,7 @@ async fn losing_access_to_one_election_does_not_affect_the_others() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_fails_without_permission_to_renew() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let url = |userinfo: &str| format!("zk://{userinfo}{}?ttl=20s&timeout=10s", zk.authority());
     // Connecting creates the root znode, which only this user may access.
     let _owner = open(&url("bob:secret@")).await;
@@ -114,7 +114,7 @@ async fn connect_fails_without_permission_to_renew() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_fails_without_credentials_if_the_servers_require_them() {
-    let Some(zk) = start_with(ZkOptions::new().enforce_digest()).await else { return };
+    let zk = start_with(ZkOptions::new().enforce_digest()).await;
     let url = format!("zk://{}?ttl=4s&timeout=20s", zk.authority());
     let error = within("the refusal", try_open(&url)).await.unwrap_err();
     assert_eq!(error.kind(), ErrorKind::PermissionDenied, "{error}");
@@ -125,7 +125,7 @@ async fn connect_fails_without_credentials_if_the_servers_require_them() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_refusal_of_one_server_is_not_final_while_another_is_away() {
-    let Some(refusing) = start_with(ZkOptions::new().enforce_digest()).await else { return };
+    let refusing = start_with(ZkOptions::new().enforce_digest()).await;
     let away = testkit::ports::Port::lease().unwrap();
     let url = format!("zk://{},{}?ttl=4s&timeout=5s", refusing.authority(), away.address());
     let coordinator = try_open(&url).await.unwrap();
@@ -154,7 +154,7 @@ async fn campaigns_fail_in_time_when_no_server_is_reachable() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_succeeds_when_one_server_is_silent() {
-    let Some(zk) = start_with(ZkOptions::new().tick(Duration::from_millis(500))).await else { return };
+    let zk = start_with(ZkOptions::new().tick(Duration::from_millis(500))).await;
     let port = testkit::ports::Port::lease().unwrap();
     let _silent = tokio::net::TcpListener::bind(port.address()).await.unwrap();
     let url = format!("zk://{},{}?ttl=10s&timeout=4s", port.address(), zk.authority());
@@ -168,7 +168,7 @@ async fn connect_succeeds_when_one_server_is_silent() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn campaigns_and_observers_outlive_an_outage() {
-    let Some(zk) = start_with(ZkOptions::new().fast()).await else { return };
+    let zk = start_with(ZkOptions::new().fast()).await;
     let url = format!("zk://{}?ttl=2s&timeout=500ms", zk.authority());
     let coordinator = open(&url).await;
     let elector = elector(&coordinator, "outage");
@@ -206,7 +206,7 @@ async fn campaigns_and_observers_outlive_an_outage() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_deadline_follows_the_granted_timeout() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     for (asked, granted) in [(1000, 4000), (6000, 6000), (60_000, 40_000)] {
         let began = Instant::now();
         let coordinator = connect(&zk.authority(), asked).await;
@@ -224,7 +224,7 @@ async fn the_deadline_follows_the_granted_timeout() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_session_of_a_provided_client_is_proven_before_use() {
-    let Some(zk) = start_with(ZkOptions::new().tick(Duration::from_millis(500))).await else { return };
+    let zk = start_with(ZkOptions::new().tick(Duration::from_millis(500))).await;
     let admin = zk.admin().await.unwrap();
     let connector = zookeeper_client::Client::connector().with_session_timeout(Duration::from_secs(8));
     let client = connector.connect(&zk.authority()).await.unwrap();
@@ -250,7 +250,7 @@ async fn the_session_of_a_provided_client_is_proven_before_use() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_missing_chroot_is_reported() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let servers = format!("{}/nowhere", zk.authority());
     let client = zookeeper_client::Client::connector().connect(&servers).await.unwrap();
     let error = Coordinator::connect(Config::default().with_client(client)).await.unwrap_err();
@@ -259,7 +259,7 @@ async fn a_missing_chroot_is_reported() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let config: Config = format!("zk://{}", zk.authority()).parse().unwrap();
     let config = config.with_clients(|servers| {
@@ -287,7 +287,7 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
 /// cover two renewals.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_granted_timeout_too_short_for_the_margin_is_rejected() {
-    let Some(zk) = start_with(ZkOptions::new().fast()).await else { return };
+    let zk = start_with(ZkOptions::new().fast()).await;
     let url = format!("zk://{}?ttl=12s&margin=400ms", zk.authority());
     let error = within("the refusal", try_open(&url)).await.unwrap_err();
     assert_error(&error, ErrorKind::InvalidConfig, "granted a session timeout of 2s instead of 12s");
@@ -295,7 +295,7 @@ async fn a_granted_timeout_too_short_for_the_margin_is_rejected() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_clone_of_the_settings_does_not_keep_a_provided_client_alive() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let client = zookeeper_client::Client::connect(&zk.authority()).await.unwrap();
     let config = Config::default().with_client(client);
     let coordinator = Coordinator::connect(config.clone()).await.unwrap();
@@ -308,7 +308,7 @@ async fn a_clone_of_the_settings_does_not_keep_a_provided_client_alive() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_new_session_uses_the_new_password() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let file = zk.folder().join("password");
     std::fs::write(&file, "old\n").unwrap();

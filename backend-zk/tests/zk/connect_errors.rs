@@ -54,7 +54,7 @@ async fn answering(answer: &'static [u8]) -> Port {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_errors_diagnose_the_server() {
     let certificates = Certificates::new("worker").unwrap();
-    let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
+    let zk = start_with(ZkOptions::new().tls(&certificates)).await;
     expect_error(&zk.secure_endpoints()[0], "TLS port").await;
     expect_error(&answering(HTTP_404).await.address().to_string(), "is not a ZooKeeper server").await;
     expect_error("no-such-host.invalid", "cannot be resolved").await;
@@ -74,7 +74,7 @@ async fn connect_errors_diagnose_the_server() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn the_cause_of_an_outage_is_logged_before_the_connect_timeout() {
     log::record();
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
     let server = proxy.endpoint();
     let _coordinator = open(&format!("zk://{server}?ttl=4s&timeout=120s")).await;
@@ -101,7 +101,7 @@ async fn observers_outlast_a_port_that_closes_without_an_answer() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_root_that_cannot_be_created_is_reported() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = Client::connect(&zk.authority()).await.unwrap();
     admin.set_acl("/", &[Acl::new(Permission::READ, AuthId::anyone())], None).await.unwrap();
     let error = try_open(&format!("zk://{}?root=/jobs", zk.authority())).await.unwrap_err();
@@ -112,7 +112,7 @@ async fn a_root_that_cannot_be_created_is_reported() {
 async fn local_sessions_that_cannot_be_upgraded_are_reported() {
     // Local sessions are a feature of ensembles.
     let options = ZkOptions::new().nodes(2).line("localSessionsEnabled=true");
-    let Some(zk) = start_with(options.line("localSessionsUpgradingEnabled=false")).await else { return };
+    let zk = start_with(options.line("localSessionsUpgradingEnabled=false")).await;
     let url = format!("zk://{}?ttl=20s&timeout=20s", zk.authority());
     let error = within("the refusal", try_open(&url)).await.unwrap_err();
     assert_error(&error, ErrorKind::InvalidConfig, "EphemeralOnLocalSession");
@@ -124,7 +124,7 @@ async fn misconfigured_servers_are_skipped() {
     // One server requires credentials, unlike the rest of its ensemble, and one endpoint is not ZooKeeper.
     let options = ZkOptions::new().nodes(3).tick(Duration::from_millis(500));
     let options = options.line_of(0, "enforce.auth.enabled=true").line_of(0, "enforce.auth.schemes=digest");
-    let Some(zk) = start_with(options).await else { return };
+    let zk = start_with(options).await;
     let url = format!("zk://{},{}?ttl=10s", answering(HTTP_404).await.address(), zk.authority());
     for _ in 0..10 {
         let coordinator = within("connecting", try_open(&url)).await.unwrap();

@@ -12,7 +12,7 @@ use testkit::zk::ZkOptions;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_service_that_starts_before_zookeeper_leads_once_it_is_up() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     zk.kill(0).unwrap();
     let url = format!("zk://{}?ttl=8s&timeout=300ms", zk.authority());
     let coordinator = try_open(&url).await.unwrap();
@@ -29,7 +29,7 @@ async fn a_service_that_starts_before_zookeeper_leads_once_it_is_up() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn close_fails_unless_a_server_confirms_it() {
-    let Some(zk) = start_with(ZkOptions::new().fast()).await else { return };
+    let zk = start_with(ZkOptions::new().fast()).await;
     let url = format!("zk://{}?ttl=1s&timeout=10s", zk.authority());
     let open_still = open(&url).await;
     let lost = open(&url).await;
@@ -49,7 +49,7 @@ async fn close_fails_unless_a_server_confirms_it() {
 /// Uses a single-threaded runtime, so that the sleep blocks the application's whole runtime.
 #[tokio::test]
 async fn work_that_blocks_its_thread_for_longer_than_the_timeout_costs_no_leadership() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 4000).await;
     let leader = campaign(&elector(&coordinator, "busy"), "a").await;
     std::thread::sleep(Duration::from_secs(6));
@@ -58,7 +58,7 @@ async fn work_that_blocks_its_thread_for_longer_than_the_timeout_costs_no_leader
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leadership_outlives_its_coordinator_and_elector_handles() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let timeout = Duration::from_secs(8);
     let leadership = {

@@ -44,7 +44,7 @@ async fn assert_rejected(a: &str, b: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn two_ensembles_in_one_url_are_refused_in_either_order() {
-    let Some(one) = single().await else { return };
+    let one = single().await;
     let other = Zk::single().await.unwrap();
     assert_rejected(&one.authority(), &other.authority()).await;
 }
@@ -53,7 +53,7 @@ async fn two_ensembles_in_one_url_are_refused_in_either_order() {
 /// sessions that existed when the copy was made.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_server_on_a_restored_volume_is_another_ensemble() {
-    let Some(one) = single().await else { return };
+    let one = single().await;
     let other = Zk::single().await.unwrap();
     let coordinator = connect(&one.authority(), 40_000).await;
     let leader = campaign(&elector(&coordinator, "restored"), "a").await;
@@ -73,7 +73,7 @@ async fn a_server_on_a_restored_volume_is_another_ensemble() {
 /// Each coordinator starts while the other's server is paused, so neither sees the conflict at first.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
-    let Some(one) = single().await else { return };
+    let one = single().await;
     let zks = [one, Zk::single().await.unwrap()];
     let servers = zks.each_ref().map(|zk| zk.authority());
     let names = servers.each_ref().map(String::as_str);
@@ -81,7 +81,9 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
     for (up, down) in [(0, 1), (1, 0)] {
         zks[up].resume(0).unwrap();
         zks[down].pause(0).unwrap();
-        let url = format!("zk://{},{}?ttl=20s&timeout=4s", servers[up], servers[down]);
+        // The client picks a server at random, and gives up on the paused one after a quarter of the TTL. That must
+        // be within the connect timeout, or connecting would depend on luck.
+        let url = format!("zk://{},{}?ttl=20s&timeout=7s", servers[up], servers[down]);
         let coordinator = open(&url).await;
         let elector = elector(&coordinator, "split");
         let leader = campaign(&elector, "a").await;
@@ -116,7 +118,7 @@ async fn leaders_of_two_ensembles_in_one_url_stop_when_both_can_be_reached() {
 /// keep leading on that server.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_on_a_server_that_left_its_ensemble_steps_down() {
-    let Some(zk) = start_with(ZkOptions::new().nodes(3)).await else { return };
+    let zk = start_with(ZkOptions::new().nodes(3)).await;
     let coordinator = open(&format!("zk://{}?ttl=40s&timeout=4s", zk.authority())).await;
     let elector = elector(&coordinator, "left");
     let leader = campaign(&elector, "a").await;

@@ -6,7 +6,7 @@ use election_zk::RecordFence;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fenced_write_needs_the_record_to_be_there() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     admin.create("/app", b"0").await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
@@ -34,12 +34,15 @@ async fn a_fenced_write_needs_the_record_to_be_there() {
     assert_eq!(refused.kind(), ErrorKind::NotLeader, "{refused}");
     assert_eq!(read().await, b"1", "SAFETY BROKEN: a past leader's write was accepted");
     assert_eq!(within("the loss", leader.ended()).await, Loss::Deposed);
-    assert_eq!(RecordFence::new(&leader).unwrap_err().kind(), ErrorKind::NotLeader);
+    assert_eq!(
+        RecordFence::new(&leader).expect_err("SAFETY BROKEN: a former leader got a fence").kind(),
+        ErrorKind::NotLeader
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_fence_does_not_keep_its_session_open() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 20_000).await;
     let leader = campaign(&elector(&coordinator, "closed"), "a").await;
     let fence = RecordFence::new(&leader).unwrap();

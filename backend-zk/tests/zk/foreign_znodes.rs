@@ -17,7 +17,7 @@ async fn join_as_kazoo(admin: &ZkAdmin, election: &str) -> String {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
     log::record();
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "kazoo");
@@ -44,7 +44,7 @@ async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn another_recipe_that_joins_while_we_lead_is_logged() {
     log::record();
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 4_000).await;
     let _leader = campaign(&elector(&coordinator, "joined"), "a").await;
     // Keep `admin` alive: the kazoo record is ephemeral on its session.
@@ -57,7 +57,7 @@ async fn another_recipe_that_joins_while_we_lead_is_logged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_foreign_znode_is_logged() {
     log::record();
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     admin.create(&format!("{ROOT}/configured/config"), b"x").await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
@@ -68,7 +68,7 @@ async fn a_foreign_znode_is_logged() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiting_candidate_logs_its_predecessor() {
     log::record();
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "visible");

@@ -30,7 +30,7 @@ async fn until_length(
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn records_of_curator_do_not_yield() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "mixed");
@@ -52,7 +52,7 @@ async fn records_of_curator_do_not_yield() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leaders_are_listed_beyond_one_buffer_and_among_foreign_znodes() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     // A persistent sequential znode is not a candidate.
     admin.create(&format!("{ROOT}/large-0/job-0000000000"), b"").await.unwrap();
@@ -79,7 +79,7 @@ async fn leaders_are_listed_beyond_one_buffer_and_among_foreign_znodes() {
 /// reconnect.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_watch_of_the_queue_and_an_observer_outlive_a_reconnect_and_each_other() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let (proxy, watching) = proxied(&zk, 40_000).await;
     let campaigning = connect(&zk.authority(), 40_000).await;
     let contested = elector(&campaigning, "both");
@@ -106,7 +106,7 @@ async fn a_watch_of_the_queue_and_an_observer_outlive_a_reconnect_and_each_other
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_unreadable_record_harms_no_other_election() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 20_000).await;
     let leader = campaign(&elector(&coordinator, "ours"), "leader").await;
     let bob = zk.admin_as("bob", "secret").await.unwrap();

@@ -6,12 +6,13 @@ use crate::common::{
     ROOT, TIMEOUT, campaign, connect, elector, expire, next, proxied, records, single, spawn_campaign,
     start_with, successor, within,
 };
+use election_conformance::assert_lost;
 use election_core::{ErrorKind, LeaderEvent, Loss};
 use testkit::zk::ZkOptions;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 30_000).await;
     // Test a leader that wins at once and a leader that had to wait, because they set their watches at
@@ -23,7 +24,7 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
     assert!(admin.delete(&queue[0].key).await.unwrap());
     let began = tokio::time::Instant::now();
     assert_eq!(within("the loss", first.ended()).await, Loss::Deposed);
-    assert_eq!(first.check(), Err(Loss::Deposed));
+    assert_lost(first.check(), Loss::Deposed);
     let second = within("the successor", waiting).await.unwrap();
     assert!(second.token() > first.token(), "SAFETY BROKEN: tokens out of order");
     assert!(admin.delete(&queue[1].key).await.unwrap());
@@ -42,7 +43,7 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_whose_record_or_session_vanishes_fails_and_never_leads() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let leading = connect(&zk.authority(), 20_000).await;
     let coordinator = connect(&zk.authority(), 20_000).await;
@@ -56,7 +57,10 @@ async fn a_waiter_whose_record_or_session_vanishes_fails_and_never_leads() {
         } else {
             admin.delete(&record.key).await.unwrap();
         }
-        let error = within("the failure", campaign).await.unwrap().unwrap_err();
+        let error = within("the failure", campaign)
+            .await
+            .unwrap()
+            .expect_err("SAFETY BROKEN: it leads without a record");
         assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}");
         leader.check().unwrap();
     }
@@ -69,7 +73,7 @@ async fn a_waiter_whose_record_or_session_vanishes_fails_and_never_leads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
-    let Some(zk) = start_with(ZkOptions::new().tick(Duration::from_millis(500))).await else { return };
+    let zk = start_with(ZkOptions::new().tick(Duration::from_millis(500))).await;
     let (proxy, severed) = proxied(&zk, 1000).await;
     let other = connect(&zk.authority(), 1000).await;
     for _ in 0..3 {
@@ -101,7 +105,7 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
         };
         // The successor has won, so the old leadership must already be invalid.
         assert!(leader.check().is_err(), "SAFETY BROKEN: two leaders");
-        assert_eq!(leader.check(), Err(Loss::Unproven));
+        assert_lost(leader.check(), Loss::Unproven);
         assert!(token > leader.token(), "SAFETY BROKEN: tokens out of order");
         proxy.heal().await.unwrap();
         drop((leader, successor));
@@ -110,7 +114,7 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_election_keeps_its_znode_until_an_administrator_deletes_it() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let path = format!("{ROOT}/retired");
     let coordinator = connect(&zk.authority(), 20_000).await;
@@ -128,7 +132,7 @@ async fn an_election_keeps_its_znode_until_an_administrator_deletes_it() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn tokens_grow_when_the_election_is_removed_and_created_again() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 8000).await;
     let elector = elector(&coordinator, "again");
@@ -168,7 +172,7 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_connection_reset_loses_no_leadership_and_no_watch_event() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let leading = connect(&zk.authority(), 20_000).await;
     let (proxy, coordinator) = proxied(&zk, 20_000).await;

@@ -25,7 +25,7 @@ pub(crate) async fn end(events: &mut LeaderEvents) -> Error {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observation_ends_when_the_service_has_lost_its_data() {
-    let Some(zk) = start_with(ZkOptions::new().fast()).await else { return };
+    let zk = start_with(ZkOptions::new().fast()).await;
     let coordinator = open(&format!("zk://{}?ttl=2s", zk.authority())).await;
     let elector = elector(&coordinator, "restored");
     for _ in 0..20 {
@@ -47,7 +47,7 @@ async fn an_observation_ends_when_the_service_has_lost_its_data() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observation_outlasts_a_revoked_read_permission() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = open(&format!("zk://{}?ttl=4s", zk.authority())).await;
     let elector = elector(&coordinator, "closed");
     let leader = campaign(&elector, "a").await;
@@ -66,7 +66,7 @@ async fn an_observation_outlasts_a_revoked_read_permission() {
 async fn an_observation_outlasts_a_port_that_requires_tls_for_a_while() {
     log::record();
     let certificates = Certificates::new("worker").unwrap();
-    let Some(zk) = start_with(ZkOptions::new().fast().tls(&certificates)).await else { return };
+    let zk = start_with(ZkOptions::new().fast().tls(&certificates)).await;
     let port = Proxy::to(&zk.authority()).await.unwrap();
     let coordinator = open(&format!("zk://{}?ttl=2s&timeout=1s", port.endpoint())).await;
     let elector = elector(&coordinator, "tls");

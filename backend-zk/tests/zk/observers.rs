@@ -8,7 +8,7 @@ use election_core::clock::Instant;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observer_ignores_the_elections_of_a_nested_root() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let coordinator = connect(&zk.authority(), 20_000).await;
     let above = elector(&coordinator, "billing");
     let mut events = above.observe();
@@ -24,7 +24,7 @@ async fn an_observer_ignores_the_elections_of_a_nested_root() {
 /// While disconnected, the client queues requests instead of failing them.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     // The session timeout is longer than the test's `TIMEOUT`, so the session cannot expire during a wait.
     let coordinator = connect(&zk.authority(), 40_000).await;
     let mut seen = elector(&coordinator, "seen").observe();
@@ -43,7 +43,7 @@ async fn an_observer_that_starts_during_an_outage_sees_disconnected() {
 /// Each observation sets a watch, which must be removed before the next observation sets its watch.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn short_observations_in_quick_succession_stay_connected() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let [busy, observing] = [connect(&zk.authority(), 60_000).await, connect(&zk.authority(), 60_000).await];
     let busy = elector(&busy, "looked-at");
     let observing = elector(&observing, "looked-at");

@@ -22,7 +22,7 @@ async fn delete_together(admin: &ZkAdmin, paths: &[&str]) {
 /// the old znode applies to the new znode.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_rival_in_a_recreated_election_is_not_overlooked() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let ours = connect(&zk.authority(), 20_000).await;
     let other = connect(&zk.authority(), 20_000).await;
@@ -55,7 +55,7 @@ async fn a_rival_in_a_recreated_election_is_not_overlooked() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn foreign_znodes_do_not_block_an_election() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     admin.create(&format!("{ROOT}/notes/of-an-operator"), b"").await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
@@ -64,7 +64,7 @@ async fn foreign_znodes_do_not_block_an_election() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_keeps_waiting_when_its_predecessor_withdraws() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "midst");
@@ -92,16 +92,16 @@ struct TwoSessions {
 }
 
 impl TwoSessions {
-    async fn start() -> Option<Self> {
-        let zk = single().await?;
+    async fn start() -> Self {
+        let zk = single().await;
         let proxy = Proxy::to(&zk.endpoints()[0]).await.unwrap();
-        Some(Self {
+        Self {
             admin: zk.admin().await.unwrap(),
             leading: connect(&zk.authority(), 20_000).await,
             waiting: connect(&proxy.endpoint(), 20_000).await,
             zk,
             proxy,
-        })
+        }
     }
 }
 
@@ -111,7 +111,7 @@ impl TwoSessions {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_predecessor_deletion_after_a_reconnect_is_not_enough_to_win() {
     const ELECTIONS: usize = 16;
-    let Some(sessions) = TwoSessions::start().await else { return };
+    let sessions = TwoSessions::start().await;
     let TwoSessions { zk, admin, proxy, leading, waiting } = sessions;
     let mut leaders = Vec::new();
     let mut waiters = Vec::new();
@@ -148,7 +148,7 @@ async fn holds(admin: &ZkAdmin, election: &str, leadership: &Leadership) -> bool
 /// The waiter's record is deleted in the same transaction as its predecessor's.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
-    let Some(sessions) = TwoSessions::start().await else { return };
+    let sessions = TwoSessions::start().await;
     let TwoSessions { zk: _zk, admin, proxy, leading, waiting } = sessions;
     let leading = elector(&leading, "both");
     let waiting = elector(&waiting, "both");
@@ -186,7 +186,7 @@ async fn a_waiter_that_is_deleted_with_its_predecessor_does_not_lead() {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 20_000).await;
     let elector = elector(&coordinator, "later");

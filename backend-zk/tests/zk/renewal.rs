@@ -3,6 +3,7 @@
 use std::io;
 
 use crate::common::{ROOT, campaign, connect, elector, eventually, records, single, successor, within};
+use election_conformance::assert_lost;
 use election_core::Loss;
 use testkit::log;
 use testkit::ports::Port;
@@ -13,7 +14,7 @@ use tokio::net::{TcpListener, TcpStream};
 /// A renewal must be a write, because a server without a quorum still answers pings and reads.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_renewal_is_a_committed_write() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let coordinator = connect(&zk.authority(), 4000).await;
     let leader = campaign(&elector(&coordinator, "renewed"), "a").await;
@@ -78,7 +79,7 @@ async fn relay_requests(mut from: impl AsyncRead + Unpin, mut to: impl AsyncWrit
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_stops_if_a_reconnect_replaces_its_session() {
     log::record();
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let relay = relay_without_resumption(zk.authority()).await;
     let proxy = Proxy::to(&relay.address().to_string()).await.unwrap();
@@ -92,7 +93,7 @@ async fn a_leader_stops_if_a_reconnect_replaces_its_session() {
     proxy.heal().await.unwrap();
     let second = within("the successor", waiting).await.unwrap();
     assert!(first.check().is_err(), "SAFETY BROKEN: two leaders");
-    assert_eq!(first.check(), Err(Loss::SessionExpired));
+    assert_lost(first.check(), Loss::SessionExpired);
     let heartbeat = admin.client().check_stat(&format!("{ROOT}/.sessions/{session:016x}")).await.unwrap();
     assert!(heartbeat.is_some(), "TIMING: the old record blocked the election until its session expired");
     let id = format!("{session:#x}");

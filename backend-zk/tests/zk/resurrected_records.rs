@@ -13,7 +13,7 @@ fn path(id: &str, sequence: u32) -> String {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observer_skips_a_leader_older_than_one_it_has_seen() {
-    let Some(zk) = single().await else { return };
+    let zk = single().await;
     let admin = zk.admin().await.unwrap();
     let older = path("older", 2);
     let newer = path("newer", 1);

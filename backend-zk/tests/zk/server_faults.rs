@@ -7,6 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use crate::common::{campaign, connect, elector, start_with, successor, within};
+use election_conformance::assert_lost;
 use election_core::{Elector, LeadershipHandle, Loss};
 use testkit::need::{self, Tool};
 use testkit::ports::Port;
@@ -17,7 +18,7 @@ use tokio::time::Instant;
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn leadership_outlives_the_death_of_the_ensembles_leader_or_is_lost_in_time() {
-    let Some(zk) = start_with(ZkOptions::new().fast().nodes(3)).await else { return };
+    let zk = start_with(ZkOptions::new().fast().nodes(3)).await;
     let coordinator = connect(&zk.authority(), 2000).await;
     let leader = campaign(&elector(&coordinator, "death"), "a").await;
     let dead = zk.leader().await.unwrap();
@@ -41,7 +42,7 @@ async fn leadership_outlives_the_death_of_the_ensembles_leader_or_is_lost_in_tim
 /// resumes.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_paused_ensemble_leader_never_makes_two_leaders() {
-    let Some(zk) = start_with(ZkOptions::new().fast().nodes(3)).await else { return };
+    let zk = start_with(ZkOptions::new().fast().nodes(3)).await;
     let coordinator = connect(&zk.authority(), 600).await;
     let other = connect(&zk.authority(), 600).await;
     let won = Arc::new(AtomicUsize::new(0));
@@ -138,7 +139,7 @@ impl ProxiedEnsemble {
                 lines.push(format!("server.{}=127.0.0.1:{port}:{}", j + 1, election[j].number()));
             }
             std::fs::write(home.join("zoo.cfg"), lines.join("\n")).unwrap();
-            let class_path = ZkOptions::new().class_path(&home).unwrap();
+            let class_path = ZkOptions::new().class_path(&home);
             let args = ["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1", "-cp"].map(str::to_owned);
             let main = "org.apache.zookeeper.server.quorum.QuorumPeerMain".to_owned();
             let config = home.join("zoo.cfg").display().to_string();
@@ -177,9 +178,6 @@ async fn mode(port: &Port, mode: &str) {
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
-    if !need::has(Tool::ZooKeeper) {
-        return;
-    }
     // The partitioned follower keeps answering pings for 20 s, ten times the session timeout.
     let zk = ProxiedEnsemble::start(Duration::from_millis(200), 100).await;
     for round in 0..5_u64 {
@@ -216,7 +214,7 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
             tokio::time::sleep(Duration::from_micros(500)).await;
         }
         let (began, successor) = within("the successor", successor).await.unwrap();
-        assert_eq!(leader.check(), Err(Loss::Unproven));
+        assert_lost(leader.check(), Loss::Unproven);
         println!(
             "round {round}: valid for {:?} after the cut, successor after {:?}",
             last_valid.map(|at| at - cut),
@@ -239,7 +237,8 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
 /// does not send its followers the transactions that it received while catching up.
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_save_reaches_a_server_through_another_that_had_missed_it_too() {
-    let Some(zk) = start_with(ZkOptions::new().nodes(5)).await else { return };
+    need::require(Tool::CurrentZooKeeper).unwrap();
+    let zk = start_with(ZkOptions::new().nodes(5)).await;
     let lead = async |server: usize, election| {
         let coordinator = connect(&zk.endpoints()[server], 40_000).await;
         campaign(&elector(&coordinator, election), "a").await
@@ -265,5 +264,5 @@ async fn a_save_reaches_a_server_through_another_that_had_missed_it_too() {
     zk.restart(last).await.unwrap();
 
     let loaded = lead(last, "e").await.load_checkpoint().await.unwrap();
-    assert_eq!(loaded.value, "new");
+    assert_eq!(loaded.value, "new", "SAFETY BROKEN: an acknowledged save was lost");
 }

@@ -28,7 +28,7 @@ async fn connect(zk: &Zk, authority: &Certificates, own: &Certificates) -> Resul
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn servers_with_tls_must_be_one_ensemble_too() {
     let certificates = Certificates::new("worker").unwrap();
-    let Some(one) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
+    let one = start_with(ZkOptions::new().tls(&certificates)).await;
     let other = Zk::start(ZkOptions::new().tls(&certificates)).await.unwrap();
     let coordinator = connect(&one, &certificates, &certificates).await.unwrap();
     campaign(&elector(&coordinator, "tls"), "a").await.check().unwrap();
@@ -40,7 +40,7 @@ async fn servers_with_tls_must_be_one_ensemble_too() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn an_observation_ends_when_the_certificate_of_the_applications_client_is_rejected() {
     let certificates = Certificates::new("worker").unwrap();
-    let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
+    let zk = start_with(ZkOptions::new().tls(&certificates)).await;
     let untrusted = Certificates::new("stranger").unwrap();
     // `connect` installs the rustls crypto provider, which the `with_clients` callback needs too.
     connect(&zk, &certificates, &certificates).await.unwrap();
@@ -66,7 +66,7 @@ async fn an_observation_ends_when_the_certificate_of_the_applications_client_is_
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn connect_says_why_the_handshake_fails() {
     let certificates = Certificates::new("worker").unwrap();
-    let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
+    let zk = start_with(ZkOptions::new().tls(&certificates)).await;
     let other = Certificates::new("stranger").unwrap();
     for (authority, own, says) in
         [(&other, &certificates, "invalid peer certificate"), (&certificates, &other, "alert")]
@@ -89,7 +89,7 @@ async fn connect_says_why_the_handshake_fails() {
 async fn a_reconnect_within_a_session_uses_the_new_certificates() {
     let old = Certificates::new("worker").unwrap();
     let new = Certificates::new("worker").unwrap();
-    let Some(zk) = start_with(ZkOptions::new().tls(&old)).await else { return };
+    let zk = start_with(ZkOptions::new().tls(&old)).await;
     let mut config: Config = url(&zk.secure_endpoints()[0], &old, &old).parse().unwrap();
     // Cover each kind of `Credential`: the CA is a fixed value, the certificate a file, and the key a
     // callback.
@@ -113,7 +113,7 @@ async fn a_reconnect_within_a_session_uses_the_new_certificates() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn a_revoker_uses_tls_and_the_password() {
     let certificates = Certificates::new("worker").unwrap();
-    let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
+    let zk = start_with(ZkOptions::new().tls(&certificates)).await;
     let url = url(&format!("bob:secret@{}", zk.secure_endpoints()[0]), &certificates, &certificates)
         + "&timeout=20s";
     let coordinator = open(&url).await;
@@ -131,7 +131,7 @@ async fn a_revoker_uses_tls_and_the_password() {
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn every_connect_with_a_password_opens_a_session() {
     let certificates = Certificates::new("worker").unwrap();
-    let Some(zk) = start_with(ZkOptions::new().tls(&certificates)).await else { return };
+    let zk = start_with(ZkOptions::new().tls(&certificates)).await;
     // Use the plaintext port, to avoid a hundred TLS handshakes.
     let url = format!("zk://bob:secret@{}?ttl=40s&timeout=20s", zk.authority());
     for _ in 0..100 {

@@ -3,10 +3,7 @@
 use std::time::Duration;
 
 use clap::ValueEnum;
-use testkit::{
-    Backend, Tuning,
-    need::{self, Tool},
-};
+use testkit::{Backend, Tuning};
 
 /// A backend with its number of servers and their tuning.
 #[derive(Clone, Copy, Debug, PartialEq, Eq)]
@@ -88,10 +85,9 @@ impl Setting {
     }
 }
 
-/// Returns whether a backend's feature is enabled and its server is installed. A missing server fails the run
-/// under CI. Elsewhere, the backend is skipped with a message.
-pub fn is_available(backend: Backend) -> bool {
-    let is_built = match backend {
+/// Returns whether a backend's feature is enabled.
+pub(crate) fn is_built(backend: Backend) -> bool {
+    match backend {
         Backend::Memory => true,
         Backend::Etcd => cfg!(feature = "etcd"),
         Backend::Zk => cfg!(feature = "zk"),
@@ -101,16 +97,15 @@ pub fn is_available(backend: Backend) -> bool {
         Backend::S3 => cfg!(feature = "s3"),
         Backend::Raft => cfg!(feature = "raft"),
         Backend::Paxos => cfg!(feature = "paxos"),
-    };
-    is_built && if backend == Backend::Zk { need::has(Tool::OldestZooKeeper) } else { backend.is_installed() }
+    }
 }
 
-/// Returns the default setting of each available backend, with `servers` servers. Redis and S3 always get one.
+/// Returns the default setting of each backend that is built, with `servers` servers. Redis and S3 always get one.
 pub fn settings(servers: usize) -> Vec<Setting> {
     let backends = Backend::value_variants().iter().copied();
     let setting = |backend| {
         let servers = if matches!(backend, Backend::Redis | Backend::S3) { 1 } else { servers };
         Setting { tuning: None, ..Setting::new(backend, servers) }
     };
-    backends.filter(|it| *it != Backend::Memory && is_available(*it)).map(setting).collect()
+    backends.filter(|it| *it != Backend::Memory && is_built(*it)).map(setting).collect()
 }

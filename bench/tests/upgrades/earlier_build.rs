@@ -3,23 +3,19 @@
 //! the test itself still works.
 
 use std::env;
-use std::io::{Write, stderr};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::sync::OnceLock;
 
 use anyhow::{Context, Result, ensure};
+use testkit::need;
 
-/// Returns the path of the earlier revision's driver, or `None` outside a git repository.
-pub(crate) fn driver() -> Option<&'static Path> {
+/// Returns the path of the earlier revision's driver.
+pub(crate) fn driver() -> Result<&'static Path> {
     static DRIVER: OnceLock<Option<PathBuf>> = OnceLock::new();
     let driver = DRIVER
         .get_or_init(|| commit().map(|commit| build(&commit).expect("the driver of the earlier revision")));
-    if driver.is_none() {
-        // Bypasses libtest's capture, in the format that `cargo xtask test` counts.
-        let _ = stderr().write_all(b"skipped: no git repository\n");
-    }
-    driver.as_deref()
+    driver.as_deref().ok_or_else(|| need::missing("a git repository", "run the tests in a clone"))
 }
 
 /// Resolves the revision to a commit in this checkout, because the earlier build's worktree has a different

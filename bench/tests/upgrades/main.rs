@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result, ensure};
 use bench::clock;
 use bench::driver_process::Driver;
-use bench::environment::{Environment, Setting, is_available};
+use bench::environment::{Environment, Setting};
 use election_core::{Candidate, Coordinator, ErrorKind};
 use futures::FutureExt;
 use serde_json::Value;
@@ -27,16 +27,12 @@ const PRESENT: &str = env!("CARGO_BIN_EXE_driver");
 const SAVING: &str = "saving";
 const SAVED: &str = "saved";
 
-/// Starts the servers, and returns them with the earlier and the current driver. Returns `None` if a
-/// prerequisite is missing (see [`testkit::need`]).
-async fn start(backend: Backend, servers: usize) -> Result<Option<(Environment, [&'static Path; 2])>> {
-    if !is_available(backend) {
-        return Ok(None);
-    }
-    let Some(earlier) = earlier_build::driver() else { return Ok(None) };
+/// Starts the servers, and returns them with the earlier and the current driver.
+async fn start(backend: Backend, servers: usize) -> Result<(Environment, [&'static Path; 2])> {
+    let earlier = earlier_build::driver()?;
     let setting = Setting { fixed_ttl: Some(TTL), ..Setting::new(backend, servers) };
     let environment = Environment::start(setting, PRESENT.as_ref()).await?;
-    Ok(Some((environment, [earlier, PRESENT.as_ref()])))
+    Ok((environment, [earlier, PRESENT.as_ref()]))
 }
 
 /// Returns the driver arguments for a candidate. An embedded group gets the default timings, because the
@@ -174,7 +170,7 @@ async fn keep_a_checkpoint(environment: &Environment, earlier: &Path) -> Result<
         let leadership = within("a leader", TTL * 10, elector.campaign(Candidate::new("c")?)).await??;
         ensure!(leadership.token().get() > token, "SAFETY BROKEN: the token has not grown from {token}");
         let checkpoint = leadership.load_checkpoint().await?;
-        ensure!(checkpoint.value == SAVED, "lost: {checkpoint:?}");
+        ensure!(checkpoint.value == SAVED, "SAFETY BROKEN: lost: {checkpoint:?}");
         leadership.resign().await?;
     }
     Ok(())
@@ -189,7 +185,7 @@ async fn work_together(environment: &Environment, [earlier, present]: [&Path; 2]
 /// The earlier build is elected before the current build first uses the service. It must keep leading until
 /// it resigns in favour of the current build.
 async fn upgrade_the_clients_of(backend: Backend) -> Result<()> {
-    let Some((environment, [earlier, present])) = start(backend, 1).await? else { return Ok(()) };
+    let (environment, [earlier, present]) = start(backend, 1).await?;
     let mut leader = Build::start(&environment, earlier, "e", "earlier").await?;
     leader.campaign().await?;
     let mut last = number(&leader.candidate.event("leader").await?, "token");
@@ -204,7 +200,7 @@ async fn upgrade_the_clients_of(backend: Backend) -> Result<()> {
 /// Upgrades the group one member at a time, while clients of both builds pass the leadership back and forth.
 /// A checkpoint must survive the upgrade.
 async fn upgrade_a_group_of(backend: Backend) -> Result<()> {
-    let Some((environment, [earlier, present])) = start(backend, 3).await? else { return Ok(()) };
+    let (environment, [earlier, present]) = start(backend, 3).await?;
     let member = |driver: &Path, i| {
         let url = environment.member_url(i).context("it has no members")?;
         Driver::start(driver, &arguments(&environment, &url, "members"))

@@ -66,7 +66,10 @@ impl Machine {
 
 // The commands never check their leadership, so they overlap unless the old leader's command is
 // killed in time.
-on_backends!(commands_never_overlap);
+on_backends!(
+    #[ignore = "extended: exceeds CI's time budget"]
+    commands_never_overlap
+);
 async fn commands_never_overlap(site: Site) -> Result<()> {
     let start = |url: &str, id: &str| ticker(&site, url, id);
     let mut machines = machines(&site, start).await?;
@@ -94,7 +97,10 @@ async fn commands_never_overlap(site: Site) -> Result<()> {
 }
 
 // In every round, `elect revoke` is also called on the leader, dead or alive.
-on_backends!(claims_of_services_never_overlap);
+on_backends!(
+    #[ignore = "extended: exceeds CI's time budget"]
+    claims_of_services_never_overlap
+);
 async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
     let election = site.election("e");
     let file = |id: &str| format!("{id}.session");

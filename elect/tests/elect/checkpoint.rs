@@ -20,7 +20,7 @@ use crate::{
 #[tokio::test]
 async fn a_command_saves_any_bytes_for_its_successor_and_a_retired_election_is_removed() -> Result<()> {
     // Use PostgreSQL, because on Raft only an administrator may remove a checkpoint.
-    let Some(site) = Site::on(Backend::Postgres).await? else { return Ok(()) };
+    let site = Site::on(Backend::Postgres).await?;
     a_checkpoint_is_saved_read_and_removed(site).await
 }
 

@@ -239,6 +239,7 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_forgotten_time_zone_is_warned_of() -> Result<()> {
     let site = Site::any().await?;
     // Choose a daily schedule whose next tick is one to two hours away.
@@ -256,6 +257,7 @@ async fn a_forgotten_time_zone_is_warned_of() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_time_zone_counts_and_a_wrong_schedule_is_refused() -> Result<()> {
     let site = Site::any().await?;
     for (options, schedule, says) in [
@@ -337,6 +339,7 @@ async fn a_success_during_an_outage_is_recorded_afterwards(site: Site) -> Result
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn every_attempt_gets_the_whole_input_or_does_not_start() -> Result<()> {
     // The first attempt reads part of the input, and the later attempts read all of it.
     let script = "[ $ELECT_ATTEMPT = 1 ] && head -c 5 || wc -c; [ $ELECT_ATTEMPT = 3 ]";
@@ -411,6 +414,7 @@ async fn elect_run_cannot_destroy_the_record_and_the_job_names_it(site: Site) ->
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn serve_has_the_metrics_of_a_job_whose_processes_have_gone() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");
@@ -541,9 +545,10 @@ async fn a_job_runs_now_on_the_callers_host_beside_no_other_run() -> Result<()> 
 /// With the schema's default `max_ttl`, the outage ends all sessions. With the `max_ttl` that the guide
 /// recommends, the running job continues.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_postgres_outage_repeats_neither_a_finished_nor_a_running_job() -> Result<()> {
     for (limit, ttl, pause) in [("", "ttl=10s", "0"), ("&max_ttl=60s", "ttl=60s", "0.6")] {
-        let Some(site) = Site::on(testkit::Backend::Postgres).await? else { return Ok(()) };
+        let site = Site::on(testkit::Backend::Postgres).await?;
         let (link, url) = site.proxied().await?;
         let url =
             format!("{}{limit}&schema=outage_{}", without(&without(&url, "ttl"), "max_ttl"), limit.len());

@@ -34,8 +34,9 @@ fn tokens(output: &str) -> Vec<u64> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_python_worker_works_only_while_it_leads() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Python]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Python]).await?;
     let (election, (link, url)) = (site.election("billing"), site.proxied().await?);
     let worker = |id| site.elect(&["run", "--id", id, &election, "--", "python3", "-c", WORKER]);
     let first = Running::start(worker("first").env("ELECT_URL", url))?;
@@ -79,8 +80,9 @@ async fn start_unit(name: &str, unit: &str, program: &str, url: &str, output: &P
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_systemd_unit_runs_its_program_on_one_of_two_machines() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Systemd, Tool::Python]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Systemd, Tool::Python]).await?;
     let (election, output) = (site.election("billing"), site.path("output"));
     let unit =
         include_str!("../../examples/billing.service").replace("run billing", &format!("run {election}"));
@@ -107,8 +109,9 @@ async fn the_systemd_unit_runs_its_program_on_one_of_two_machines() -> Result<()
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_systemd_unit_of_a_library_service_ends_its_session_after_a_crash() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Systemd]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Systemd]).await?;
     let (election, output) = (site.election("billing"), site.path("output"));
     // Use a TTL longer than the test's timeout, so that the test cannot pass through session expiry.
     let ttl = format!("ttl={}ms", site.service.ttl().as_millis());
@@ -127,10 +130,9 @@ async fn the_systemd_unit_of_a_library_service_ends_its_session_after_a_crash() 
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_unit_of_a_job_lets_a_run_finish_and_the_default_kill_mode_is_loud() -> Result<()> {
-    if !need::has(Tool::Systemd) {
-        return Ok(());
-    }
+    need::require(Tool::Systemd)?;
     for kill_mode in ["KillMode=mixed", ""] {
         let site = Site::any().await?;
         let election = site.election("nightly-report");
@@ -165,8 +167,9 @@ async fn the_unit_of_a_job_lets_a_run_finish_and_the_default_kill_mode_is_loud()
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Cron]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Cron]).await?;
     let (election, output) = (site.election("nightly-report"), site.path("output"));
     let table = include_str!("../../examples/nightly-report.cron")
         .replace("postgres://reports:PASSWORD@db/reports?create=yes&max_ttl=60s", &site.url())
@@ -197,8 +200,9 @@ async fn the_cron_job_of_five_machines_runs_on_one() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_debian_package_can_be_installed_run_and_removed() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Dpkg]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Dpkg]).await?;
     let script = r#"set -eux
         package=$(COMPRESSION_LEVEL=0 "$1/packaging/make-deb" "$2" /run/package)
         # The images of containers tell dpkg to leave out manuals.
@@ -240,10 +244,9 @@ async fn start_pod(administrator: &Access, name: &str) -> Result<(Running, Machi
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_deployment_runs_its_worker_in_one_of_its_pods() -> Result<()> {
-    if ![Tool::Kubernetes, Tool::Namespaces, Tool::Python].into_iter().all(need::has) {
-        return Ok(());
-    }
+    [Tool::Namespaces, Tool::Python].into_iter().try_for_each(need::require)?;
     let cluster = Kubernetes::start(KubernetesOptions::new()).await?;
     let administrator = cluster.namespace().await?;
     administrator.apply(include_str!("../../examples/deployment.yaml")).await?;

@@ -132,10 +132,8 @@ async fn status_lists_the_other_elections_if_one_is_unreadable(site: Site) -> Re
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn status_warns_if_etcd_does_not_compact_its_history() -> Result<()> {
-    if !testkit::Backend::Etcd.is_installed() {
-        return Ok(());
-    }
     let etcd = Etcd::start(EtcdOptions::new().flag("--quota-backend-bytes=33554432")).await?;
     let (admin, url) = (etcd.admin().await?, format!("etcd://{}?ttl=6s", etcd.authority()));
     // At the write rate of one candidate, these revisions look like nine hours of history.

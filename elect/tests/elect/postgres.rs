@@ -13,7 +13,6 @@ use election::{
 };
 use rustix::process::Signal;
 use testkit::{
-    need::{self, Tool},
     postgres::{Postgres, PostgresOptions},
     service::slowed,
     until,
@@ -24,14 +23,11 @@ use crate::{
     support::{Ended, PATIENCE, Running, elect, finish, finish_until},
 };
 
-/// Starts a server, and returns it with a URL for `elect`. Returns `None` if PostgreSQL is not installed.
-async fn start() -> Result<Option<(Postgres, String)>> {
-    if !need::has(Tool::Postgres) {
-        return Ok(None);
-    }
+/// Starts a server, and returns it with a URL for `elect`.
+async fn start() -> Result<(Postgres, String)> {
     let postgres = Postgres::start().await?;
     let url = format!("{}?create=yes", postgres.url());
-    Ok(Some((postgres, url)))
+    Ok((postgres, url))
 }
 
 async fn run(url: &str, options: &[&str]) -> Result<Ended> {
@@ -39,10 +35,8 @@ async fn run(url: &str, options: &[&str]) -> Result<Ended> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn after_a_promotion_runs_that_give_up_early_add_up_to_max_ttl() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
     let postgres = Postgres::start_with(PostgresOptions::default().nodes(2)).await?;
     let ttl = slowed(Duration::from_secs(1)).as_millis();
     let url =
@@ -60,8 +54,9 @@ async fn after_a_promotion_runs_that_give_up_early_add_up_to_max_ttl() -> Result
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_grace_time_above_the_schemas_limit_is_told_how_to_raise_it() -> Result<()> {
-    let Some((postgres, url)) = start().await? else { return Ok(()) };
+    let (postgres, url) = start().await?;
     assert_eq!(run(&url, &[]).await?.code, Some(0));
     let refused = run(&url, &["--grace", "10s"]).await?;
     refused.assert_code(125);
@@ -71,8 +66,9 @@ async fn a_grace_time_above_the_schemas_limit_is_told_how_to_raise_it() -> Resul
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_log_and_the_status_name_a_transaction_that_keeps_the_next_leader_waiting() -> Result<()> {
-    let Some((postgres, url)) = start().await? else { return Ok(()) };
+    let (postgres, url) = start().await?;
     let coordinator = election::connect(&url).await?;
     let leadership = coordinator.elector("e")?.campaign(Candidate::new("migration")?).await?;
     let (client, connection) = tokio_postgres::connect(&postgres.url(), NoTls).await?;
@@ -96,11 +92,12 @@ async fn the_log_and_the_status_name_a_transaction_that_keeps_the_next_leader_wa
     Ok(())
 }
 
-/// Not a test, but the body of a child process: a service that has its own PostgreSQL client and two
+/// A service that has its own PostgreSQL client and two
 /// coordinators, and runs a long fenced statement.
 #[tokio::test]
+#[ignore = "the entry point of a child process"]
 async fn own_client_process() -> Result<()> {
-    let Ok(url) = env::var("OWN_CLIENT_URL") else { return Ok(()) };
+    let url = env::var("OWN_CLIENT_URL")?;
     let mut config = Config::default().with_client((url.parse::<tokio_postgres::Config>()?, NoTls));
     (config.create, config.session.ttl) = (true, Duration::from_secs(3600));
     let lead = async |election| {
@@ -116,15 +113,21 @@ async fn own_client_process() -> Result<()> {
 
 fn revoke_around_own_client(postgres: &Postgres, elect_url: &str) -> Result<Running> {
     let mut revoke = elect(&["revoke", "--"]);
-    revoke.arg(env::current_exe()?).args(["--exact", "postgres::own_client_process", "--nocapture"]);
+    revoke.arg(env::current_exe()?).args([
+        "--exact",
+        "postgres::own_client_process",
+        "--ignored",
+        "--nocapture",
+    ]);
     Running::start(revoke.env("OWN_CLIENT_URL", postgres.url()).env("ELECT_URL", elect_url))
 }
 
 /// With a TTL of one hour, neither session expiry nor the next poll happens before the test times out.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn revoke_ends_all_sessions_and_fences_of_a_service_with_its_own_client_without_a_new_login()
 -> Result<()> {
-    let Some((postgres, url)) = start().await? else { return Ok(()) };
+    let (postgres, url) = start().await?;
     let url = url + "&ttl=1h";
     let revoke = revoke_around_own_client(&postgres, &url)?;
     revoke.prints("fenced").await?;
@@ -148,8 +151,9 @@ async fn revoke_ends_all_sessions_and_fences_of_a_service_with_its_own_client_wi
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn revoke_warns_before_a_crash_if_elect_url_is_missing_or_another_database() -> Result<()> {
-    let Some((postgres, url)) = start().await? else { return Ok(()) };
+    let (postgres, url) = start().await?;
     for (url, says) in [
         ("", "has connected without a URL"),
         (&format!("{url}&dbname=template1"), "was not found at `ELECT_URL`"),

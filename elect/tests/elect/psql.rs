@@ -18,7 +18,7 @@ use anyhow::{Context, Result, ensure};
 use election_core::backend::url::encode;
 use tempfile::TempDir;
 use testkit::{
-    need::{self, Tool},
+    need::{self},
     postgres::{Postgres, PostgresOptions},
     tls::Certificates,
     within,
@@ -40,10 +40,7 @@ struct Site {
 
 impl Site {
     /// `certificate` names one of the server certificates in `psql.sh`. With `None`, the server has no TLS.
-    async fn start(certificate: Option<&str>) -> Result<Option<Self>> {
-        if !need::has(Tool::Postgres) {
-            return Ok(None);
-        }
+    async fn start(certificate: Option<&str>) -> Result<Self> {
         let files = Certificates::new("certified")?;
         let mut script = Command::new("sh");
         script.args(["-c", include_str!("psql.sh"), "sh", certificate.unwrap_or("named")]);
@@ -69,7 +66,7 @@ impl Site {
         postgres.sql(0, &roles.join(";")).await?;
         postgres.sql(0, "CREATE DATABASE shop").await?;
         let psql = need::postgres().context("Postgres is not installed")?.join("psql");
-        Ok(Some(Self { postgres, files, socket, psql }))
+        Ok(Self { postgres, files, socket, psql })
     }
 
     fn expand(&self, text: &str) -> String {
@@ -132,11 +129,12 @@ fn describe(name: &str) -> String {
 }
 
 async fn compare(certificate: Option<&str>, table: &str) -> Result<()> {
-    let Some(site) = Site::start(certificate).await? else { return Ok(()) };
+    let site = Site::start(certificate).await?;
     site.compare(table).await
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn servers_users_and_passwords() -> Result<()> {
     let table = "
         plain   |                                   | postgresql://postgres@SERVER
@@ -183,6 +181,7 @@ async fn servers_users_and_passwords() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn modes_of_tls() -> Result<()> {
     let table = "
         tls     |                         | postgres://postgres@SERVER
@@ -225,6 +224,7 @@ async fn modes_of_tls() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn certificates_as_the_manual_creates_them() -> Result<()> {
     for (certificate, root) in [("self-signed", "server.pem"), ("version-1", "ca.pem")] {
         let table = format!(
@@ -247,8 +247,9 @@ async fn certificates_as_the_manual_creates_them() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn one_warning_tells_what_may_move_the_election() -> Result<()> {
-    let Some(site) = Site::start(None).await? else { return Ok(()) };
+    let site = Site::start(None).await?;
     for (variables, url, says, warnings) in [
         ("PGHOSTADDR=127.0.0.1", "postgres://postgres@db.test:$port/shop", "PGHOSTADDR is", 1),
         ("PGHOSTADDR=192.0.2.1", "postgres://postgres@SERVER/shop?hostaddr=", "PGHOSTADDR is", 0),
@@ -268,8 +269,9 @@ async fn one_warning_tells_what_may_move_the_election() -> Result<()> {
 
 /// This test does not compare with `psql`, which supports `sslrootcert=system` only since version 16.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_systems_roots_verify_a_server_and_one_warning_tells_if_nothing_does() -> Result<()> {
-    let Some(site) = Site::start(Some("named")).await? else { return Ok(()) };
+    let site = Site::start(Some("named")).await?;
     for (variables, query, code, warnings) in [
         ("SSL_CERT_FILE=ca.pem", "sslrootcert=system", 0, 0),
         ("SSL_CERT_FILE=foreign.pem", "sslrootcert=system", 125, 0),

@@ -10,10 +10,8 @@ use crate::support::{Running, elect};
 /// The command survives SIGTERM, so it must still be killed. The `sleep` that its trap starts must not
 /// receive SIGTERM.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_new_generation_gives_the_command_its_grace_time_but_a_deleted_record_does_not() -> Result<()> {
-    if !RedisOptions::new().is_installed() {
-        return Ok(());
-    }
     let script = "trap 'sleep 0.2 && echo flushed' TERM; echo started; while :; do sleep 9 & wait; done";
     for (event, has_grace) in [("restart", true), ("FLUSHALL", true), ("HDEL election election.e", false)] {
         let server = Redis::start(RedisOptions::new()).await?;

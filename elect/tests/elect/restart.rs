@@ -54,7 +54,7 @@ async fn harmless_successor(site: &Site, leader: Option<i64>) -> Result<Running>
 
 #[tokio::test]
 async fn a_new_container_ends_the_session_of_a_killed_one_but_not_of_a_paused_one() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Namespaces]).await?;
     let first = service(&site, &url(&site), "a", &CONTAINER)?;
     let leader = next_leader(&site, None).await?;
     send(child_of(first.id())?, Signal::STOP)?;
@@ -66,7 +66,7 @@ async fn a_new_container_ends_the_session_of_a_killed_one_but_not_of_a_paused_on
 
 #[tokio::test]
 async fn by_default_a_restart_does_not_overtake_a_request_of_one_second() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Namespaces]).await?;
     let url = url_with_default_linger(&site);
     let first = service(&site, &url, "a", &CONTAINER)?;
     let leader = next_leader(&site, None).await?;
@@ -80,7 +80,7 @@ async fn by_default_a_restart_does_not_overtake_a_request_of_one_second() -> Res
 
 #[tokio::test]
 async fn the_session_of_a_killed_elect_run_stays_while_an_orphan_may_run() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Namespaces]).await?;
     // Like Python's `subprocess`, the orphan closes the descriptors that it has inherited.
     let script = r#"(for fd in {3..99}; do eval "exec $fd<&-"; done; echo $BASHPID; exec sleep 60) & wait"#;
     let run = site.elect(&["run", "--url", &url(&site), &site.election("e"), "--", "bash", "-c", script]);
@@ -102,7 +102,7 @@ async fn a_restarted_elect_container_waits_for_the_work_of_its_predecessor() -> 
         "run --linger 1s ELECTION -- sleep 60",
         "serve --campaign --valid-for 1s --listen 127.0.0.1:0 ELECTION",
     ] {
-        let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+        let site = Site::needing(&[Tool::Namespaces]).await?;
         let command = format!("--url {} {}", url(&site), command.replace("ELECTION", &site.election("e")));
         let command = wrapped(&CONTAINER, &site.elect(&command.split(' ').collect::<Vec<_>>()));
         let first = Running::start(&command)?;
@@ -126,7 +126,7 @@ async fn a_restarted_elect_container_waits_for_the_work_of_its_predecessor() -> 
 
 #[tokio::test]
 async fn a_restarted_elect_revoke_container_ends_the_session_after_its_linger() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Namespaces]).await?;
     let container = revoke_container(&["--linger", "2s"]);
     let first = service(&site, &url(&site), "a", &container)?;
     let leader = next_leader(&site, None).await?;
@@ -141,7 +141,7 @@ async fn a_restarted_elect_revoke_container_ends_the_session_after_its_linger() 
 /// The service is dead, but the paused `elect revoke` has not yet killed the service's descendants.
 #[tokio::test]
 async fn the_session_of_a_dead_service_stays_until_its_elect_revoke_container_is_dead() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Namespaces]).await?;
     let container = revoke_container(&[]);
     let first = service(&site, &url(&site), "a", &container)?;
     let leader = next_leader(&site, None).await?;

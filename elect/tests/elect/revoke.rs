@@ -40,15 +40,12 @@ struct Unit(Cgroup);
 impl Unit {
     const SUBGROUPS: [&str; 3] = ["main", "workers", ".control"];
 
-    /// Returns `None` without root permissions.
-    fn create(site: &Site) -> Result<Option<Self>> {
-        if !need::has(Tool::Cgroup) {
-            return Ok(None);
-        }
+    fn create(site: &Site) -> Result<Self> {
+        need::require(Tool::Cgroup)?;
         // `elect revoke` recognizes a systemd unit by the `.service` suffix.
         let cgroup = Cgroup::new(&site.folder.path().with_extension("service"))?;
         Self::SUBGROUPS.iter().try_for_each(|name| fs::create_dir(cgroup.0.join(name)))?;
-        Ok(Some(Self(cgroup)))
+        Ok(Self(cgroup))
     }
 
     fn procs(&self, subgroup: &str) -> String {
@@ -108,7 +105,7 @@ async fn as_an_entry_point_it_kills_the_orphans_and_ends_the_session(site: Site)
 
 on_backends!(in_a_unit_it_ends_the_session_when_the_cgroup_is_empty);
 async fn in_a_unit_it_ends_the_session_when_the_cgroup_is_empty(site: Site) -> Result<()> {
-    let Some(unit) = Unit::create(&site)? else { return Ok(()) };
+    let unit = Unit::create(&site)?;
     let first = unit.start(&site, &site.url(), &[])?;
     claiming(&site, 0).await?;
     first.kill()?;
@@ -121,7 +118,7 @@ async fn in_a_unit_it_ends_the_session_when_the_cgroup_is_empty(site: Site) -> R
 #[tokio::test]
 async fn it_refuses_while_the_service_or_anything_that_it_started_is_alive() -> Result<()> {
     let site = Site::any().await?;
-    let Some(unit) = Unit::create(&site)? else { return Ok(()) };
+    let unit = Unit::create(&site)?;
     let url = format!("{}&ttl=5m", site.url());
     let first = unit.start(&site, &url, &WITH_ORPHAN)?;
     claiming(&site, 0).await?;
@@ -185,7 +182,7 @@ async fn a_reused_pid_an_earlier_boot_and_another_namespace_prove_nothing() -> R
 async fn it_needs_a_visible_cgroup_a_file_of_its_own_user_and_a_reachable_service_and_lingers() -> Result<()>
 {
     let site = Site::any().await?;
-    let Some(unit) = Unit::create(&site)? else { return Ok(()) };
+    let unit = Unit::create(&site)?;
     let (link, url) = site.proxied().await?;
     let first = unit.start(&site, &format!("{url}&ttl=5m&timeout=2s"), &[])?;
     claiming(&site, 0).await?;
@@ -256,7 +253,7 @@ async fn revoke_a_member(url: impl Fn(&str, usize) -> String) -> Result<()> {
 
 #[tokio::test]
 async fn as_process_1_it_passes_on_sigterm_and_ends_the_session_after_a_crash() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Namespaces]).await?;
     let mut token = 0;
     let wrapper =
         ["unshare", "--pid", "--fork", "--kill-child", "--mount-proc", ELECT, "revoke", "a.session", "--"];
@@ -297,9 +294,7 @@ async fn a_service_that_was_started_before_it_is_neither_killed_nor_taken_for_de
 
 on_backends!(a_url_of_another_cluster_ends_no_session);
 async fn a_url_of_another_cluster_ends_no_session(site: Site) -> Result<()> {
-    if !need::has(Tool::Cgroup) {
-        return Ok(());
-    }
+    need::require(Tool::Cgroup)?;
     let (twin, election) = (site.on_own_server().await?, site.election("e"));
     let _stranger = service(&twin, &twin.lasting_url(), "a", &[])?;
     let _leader = service(&site, &site.lasting_url(), "a", &[])?;
@@ -328,6 +323,7 @@ async fn it_keeps_an_inherited_session_file() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn it_warns_if_the_session_gets_out_of_reach_and_a_signal_ends_its_wait() -> Result<()> {
     let site = Site::any().await?;
     let (link, url) = site.proxied().await?;
@@ -350,6 +346,7 @@ async fn it_warns_if_the_session_gets_out_of_reach_and_a_signal_ends_its_wait() 
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn it_warns_if_no_session_appears_and_refuses_a_file_that_cannot_be_written() -> Result<()> {
     let refused = finish(&elect(&["revoke", "/no/such/folder/session", "--", "true"])).await?;
     assert_says(&refused, 125, "its directory does not exist");

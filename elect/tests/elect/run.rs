@@ -81,8 +81,9 @@ async fn a_command_that_aborts_is_replaced_without_the_ttl() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_command_that_runs_out_of_memory_is_replaced_without_the_ttl() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::MemoryCgroup]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::MemoryCgroup]).await?;
     let name = site.folder.path().file_name().context("a folder without a name")?;
     let cgroup = Cgroup(need::memory_cgroup().context("no memory cgroup")?.join(name));
     fs::create_dir(&cgroup.0)?;
@@ -348,7 +349,7 @@ async fn a_run_with_a_short_wait_replaces_a_dead_leader(site: Site) -> Result<()
 
 #[tokio::test]
 async fn a_run_that_has_outstayed_its_wait_does_not_repeat_a_finished_job() -> Result<()> {
-    let Some(site) = Site::on(Backend::Kubernetes).await? else { return Ok(()) };
+    let site = Site::on(Backend::Kubernetes).await?;
     // Lengthen the TTL, so that no renewal is due during the test.
     let url = site.url().replace("&ttl=", "&ttl=100");
     let _first = Running::started(&shell(&site, &["--url", &url, "--id", "a"], UNTIL_GO)).await?;
@@ -401,7 +402,7 @@ async fn linger_delays_the_successor() -> Result<()> {
 
 #[tokio::test]
 async fn as_process_1_with_a_read_only_tmp_it_reaps_orphans_and_obeys_sigterm() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Namespaces]).await?;
     let container = |script: &str| {
         let unshare = ["TMPDIR=/proc", "unshare", "--pid", "--fork", "--kill-child", "--mount-proc"];
         Running::start(&wrapped(&unshare, &shell(&site, &[], script)))

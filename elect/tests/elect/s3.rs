@@ -2,7 +2,6 @@
 
 use anyhow::Result;
 use testkit::{
-    Backend,
     minio::{ACCESS_KEY, BUCKET, Minio, SECRET},
     tls::Certificates,
 };
@@ -32,10 +31,8 @@ fn assert_refused(ended: &Ended, why: &str) {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_aws_variables_fill_in_what_the_url_lacks() -> Result<()> {
-    if !Backend::S3.is_installed() {
-        return Ok(());
-    }
     let server = Minio::start().await?;
     let (bare, endpoint) = (format!("s3://{BUCKET}/p"), format!("http://{}", server.authority()));
     let full = format!("s3://{ACCESS_KEY}:{SECRET}@{BUCKET}/p?endpoint={endpoint}");
@@ -68,6 +65,7 @@ async fn the_aws_variables_fill_in_what_the_url_lacks() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_variable_that_cannot_be_honoured_is_refused() -> Result<()> {
     for (variable, why) in [
         (("AWS_SESSION_TOKEN", "hunter2\n"), "AWS_SESSION_TOKEN has a line break"),

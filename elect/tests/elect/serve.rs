@@ -243,7 +243,7 @@ async fn the_queue_is_watched_and_the_ticks_are_read() -> Result<()> {
 
 #[tokio::test]
 async fn a_sidecar_that_fails_keeps_its_answer_valid_too() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Postgres]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Postgres]).await?;
     let postgres = Postgres::start().await?;
     let url = format!("postgres://postgres@{}/postgres?create=yes", postgres.endpoints()[0]);
     let arguments = ["--url", &url, "--campaign", "--valid-for", "1h", "billing"];

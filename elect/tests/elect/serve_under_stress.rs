@@ -24,6 +24,7 @@ async fn leads(server: &Server) -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: generates heavy load"]
 async fn idle_and_slow_clients_keep_out_neither_the_session_nor_other_clients() -> Result<()> {
     let site = Site::any().await?;
     let (link, url) = site.proxied().await?;
@@ -51,6 +52,7 @@ async fn idle_and_slow_clients_keep_out_neither_the_session_nor_other_clients() 
 }
 
 #[tokio::test]
+#[ignore = "extended: generates heavy load"]
 async fn a_pause_brings_no_advice_for_programmers() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");

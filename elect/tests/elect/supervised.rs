@@ -80,11 +80,12 @@ pub(crate) async fn ticking(site: &Site, after: u64) -> Result<Leader> {
     .await
 }
 
-/// Not a test, but the body of the process that [`service`] starts. It uses the library and
+/// The process that [`service`] starts. It uses the library and
 /// records a history.
 #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+#[ignore = "the entry point of a child process"]
 async fn service_process() -> Result<()> {
-    let Ok(arguments) = env::var("SERVICE_ARGUMENTS") else { return Ok(()) };
+    let arguments = env::var("SERVICE_ARGUMENTS")?;
     worker::run(worker::Args::parse_from(arguments.split(' '))).await
 }
 
@@ -95,7 +96,7 @@ pub(crate) fn service(site: &Site, url: &str, id: &str, wrapper: &[&str]) -> Res
     if !wrapper.contains(&"revoke") {
         command.env("ELECT_SESSION_FILE", format!("{id}.session"));
     }
-    let test = ["--exact", "supervised::service_process", "--nocapture"];
+    let test = ["--exact", "supervised::service_process", "--ignored", "--nocapture"];
     command.args(wrapper).arg(env::current_exe()?).args(test);
     let election = site.election("e");
     let arguments = format!(

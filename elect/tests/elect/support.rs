@@ -41,18 +41,28 @@ pub(crate) const ELECT: &str = env!("CARGO_BIN_EXE_elect");
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Generates tests from `async fn NAME(Site) -> Result<()>`, one for every backend or for each listed
-/// backend. The tests are named `NAME::etcd` and so on.
+/// backend. The tests are named `NAME::etcd` and so on. Only the test on Raft runs in CI, unless an `#[ignore]`
+/// attribute precedes the name.
 macro_rules! on_backends {
-    ($test:ident) => {
-        $crate::support::on_backends!($test: etcd = Etcd, kubernetes = Kubernetes, paxos = Paxos, postgres = Postgres, raft = Raft, redis = Redis, s3 = S3, zk = Zk);
+    ($(#[$on_raft:meta])? $test:ident) => {
+        mod $test {
+            $crate::support::on_backends!(@test $test $(#[$on_raft])? raft = Raft);
+            $crate::support::on_backends!(@extended $test etcd = Etcd, kubernetes = Kubernetes, paxos = Paxos, postgres = Postgres, redis = Redis, s3 = S3, zk = Zk);
+        }
     };
     ($test:ident: $($name:ident = $backend:ident),+) => {
         mod $test {
-            $(#[tokio::test]
-            async fn $name() -> anyhow::Result<()> {
-                let Some(site) = $crate::support::Site::on(testkit::Backend::$backend).await? else { return Ok(()) };
-                super::$test(site).await
-            })+
+            $crate::support::on_backends!(@extended $test $($name = $backend),+);
+        }
+    };
+    (@extended $test:ident $($name:ident = $backend:ident),+) => {
+        $($crate::support::on_backends!(@test $test #[ignore = "extended: CI runs `elect` only on Raft"] $name = $backend);)+
+    };
+    (@test $test:ident $(#[$ignore:meta])? $name:ident = $backend:ident) => {
+        #[tokio::test]
+        $(#[$ignore])?
+        async fn $name() -> anyhow::Result<()> {
+            super::$test($crate::support::Site::on(testkit::Backend::$backend).await?).await
         }
     };
 }
@@ -70,13 +80,10 @@ pub(crate) struct Site {
 }
 
 impl Site {
-    /// Creates a site on `backend`. Returns `None` if the backend's server is not installed.
-    pub(crate) async fn on(backend: Backend) -> Result<Option<Self>> {
+    /// Creates a site on `backend`.
+    pub(crate) async fn on(backend: Backend) -> Result<Self> {
         static RUNNING: LazyLock<Mutex<HashMap<Backend, Weak<dyn Service>>>> = LazyLock::new(Mutex::default);
         static NEXT: AtomicU32 = AtomicU32::new(0);
-        if !backend.is_installed() {
-            return Ok(None);
-        }
         let mut running = RUNNING.lock().await;
         let service = match running.get(&backend).and_then(Weak::upgrade) {
             Some(service) => service,
@@ -85,7 +92,7 @@ impl Site {
         running.insert(backend, Arc::downgrade(&service));
         let root = format!("test-{}", NEXT.fetch_add(1, Ordering::Relaxed));
         service.prepare(&root).await?;
-        Ok(Some(Self { backend, service, root, folder: WorkDir::new("elect-")?, stalls: Stalls::watch() }))
+        Ok(Self { backend, service, root, folder: WorkDir::new("elect-")?, stalls: Stalls::watch() })
     }
 
     /// Returns the same root on a new server that no other test uses.
@@ -101,12 +108,13 @@ impl Site {
 
     /// Creates a site for a test that does not depend on the backend.
     pub(crate) async fn any() -> Result<Self> {
-        Self::on(Backend::Raft).await?.context("Raft needs no server")
+        Self::on(Backend::Raft).await
     }
 
-    /// Like [`Site::any`], but `None` if one of the tools is missing.
-    pub(crate) async fn needing(tools: &[Tool]) -> Result<Option<Self>> {
-        if tools.iter().copied().all(need::has) { Self::any().await.map(Some) } else { Ok(None) }
+    /// Like [`Site::any`], but fails if one of the tools is missing.
+    pub(crate) async fn needing(tools: &[Tool]) -> Result<Self> {
+        tools.iter().copied().try_for_each(need::require)?;
+        Self::any().await
     }
 
     /// The path of a file in the test's directory.

@@ -32,8 +32,9 @@ fn unused_user(n: u32) -> String {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_credential_plugin_keeps_its_exit_status_and_its_agent() -> Result<()> {
-    let Some(site) = Site::on(Backend::Kubernetes).await? else { return Ok(()) };
+    let site = Site::on(Backend::Kubernetes).await?;
     let url = site.url();
     let parameters = election_core::backend::url::parameters(url.split_once('?').context("no parameters")?.1);
     let (_, path) = parameters.flatten().find(|(name, _)| *name == "kubeconfig").context("no kubeconfig")?;
@@ -61,8 +62,9 @@ async fn a_credential_plugin_keeps_its_exit_status_and_its_agent() -> Result<()>
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn processes_that_proc_hides_are_stopped_before_the_successor_starts() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::HiddenProcesses]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::HiddenProcesses]).await?;
     let (link, url) = site.proxied().await?;
     let hide = r#"set -e; cd /; mount -t proc -o hidepid=2 proc /proc; mount -t tmpfs none /mnt
         cp /bin/sh /mnt/sh; PATH=$PATH:/usr/sbin:/sbin setcap cap_net_bind_service+ep /mnt/sh; exec "$@""#;
@@ -96,6 +98,7 @@ async fn processes_that_proc_hides_are_stopped_before_the_successor_starts() -> 
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn with_a_full_standard_error_a_standby_takes_its_turn_and_obeys_signals() -> Result<()> {
     let site = Site::any().await?;
     let election = site.election("e");
@@ -119,6 +122,7 @@ async fn with_a_full_standard_error_a_standby_takes_its_turn_and_obeys_signals()
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_standby_leads_whatever_has_become_of_its_temporary_folder() -> Result<()> {
     let site = Site::any().await?;
     let tmp = site.path("tmp");
@@ -147,6 +151,7 @@ async fn a_standby_leads_whatever_has_become_of_its_temporary_folder() -> Result
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn without_tmpdir_the_files_of_each_renewal_stay_off_the_disk() -> Result<()> {
     let site = Site::any().await?;
     let run = shell(&site, &[], r#""$ELECT" check && echo "$ELECT_DEADLINE_FILE""#);
@@ -158,6 +163,7 @@ async fn without_tmpdir_the_files_of_each_renewal_stay_off_the_disk() -> Result<
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_folder_that_is_cleaned_under_a_leader_gets_its_files_back() -> Result<()> {
     let site = Site::any().await?;
     let script = r#"folder=${ELECT_DEADLINE_FILE%/*/*}; mv "$folder" cleaned
@@ -170,8 +176,9 @@ async fn a_folder_that_is_cleaned_under_a_leader_gets_its_files_back() -> Result
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn any_limit_of_descriptors_or_threads_is_enough_or_is_named() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Namespaces]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Namespaces]).await?;
     let mut run = shell(&site, &["--url", &site.url()], "exit 3");
     run.env("TMPDIR", "/dev/shm").current_dir("/");
     let user = unused_user(1);
@@ -191,10 +198,11 @@ async fn any_limit_of_descriptors_or_threads_is_enough_or_is_named() -> Result<(
     Ok(())
 }
 
-/// Not a test, but the body of a child process that uses the library after running out of file descriptors.
+/// Uses the library after running out of file descriptors.
 #[tokio::test]
+#[ignore = "the entry point of a child process"]
 async fn exhausted_process() -> Result<()> {
-    let Ok(url) = env::var("EXHAUSTED_URL") else { return Ok(()) };
+    let url = env::var("EXHAUSTED_URL")?;
     let files: Vec<File> = iter::from_fn(|| File::open("/dev/null").ok()).collect();
     let error = election::connect(&url).await.err().context("connected without a descriptor")?;
     assert!(error.to_string().contains("ulimit -n"), "{error}");
@@ -203,10 +211,15 @@ async fn exhausted_process() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn the_library_reports_that_its_runtime_cannot_start_and_tries_again() -> Result<()> {
     let site = Site::any().await?;
     let mut process = Command::new("prlimit");
-    process.arg("--nofile=64").arg(env::current_exe()?).args(["--exact", "surroundings::exhausted_process"]);
+    process.arg("--nofile=64").arg(env::current_exe()?).args([
+        "--ignored",
+        "--exact",
+        "surroundings::exhausted_process",
+    ]);
     let ended = finish(process.env("EXHAUSTED_URL", site.url())).await?;
     assert!(ended.code == Some(0) && ended.stdout.contains("1 passed"), "{ended:?}");
     Ok(())

@@ -57,8 +57,9 @@ async fn output_of(site: &Site, script: &str, arguments: &[&str]) -> Result<Stri
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_script_sees_what_it_sees_with_flock_and_tini() -> Result<()> {
-    let Some(site) = Site::needing(&[Tool::Tini]).await? else { return Ok(()) };
+    let site = Site::needing(&[Tool::Tini]).await?;
     let election = site.election("e");
     let mut differences = Vec::new();
     for (script, oracles) in SCRIPTS {
@@ -79,6 +80,7 @@ async fn a_script_sees_what_it_sees_with_flock_and_tini() -> Result<()> {
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn it_dies_of_the_signal_that_ends_the_command() -> Result<()> {
     let site = Site::any().await?;
     for (script, signal) in [
@@ -96,6 +98,7 @@ async fn it_dies_of_the_signal_that_ends_the_command() -> Result<()> {
 
 /// The shell dies of SIGTERM without forwarding the signal to the worker.
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_worker_under_a_shell_gets_sigterm_and_leads_until_it_has_shut_down() -> Result<()> {
     let site = Site::any().await?;
     let worker = format!(
@@ -118,6 +121,7 @@ async fn a_worker_under_a_shell_gets_sigterm_and_leads_until_it_has_shut_down() 
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_short_ttl_does_not_shorten_the_grace_time_of_what_is_left_behind() -> Result<()> {
     let site = Site::any().await?;
     let url = format!("{}&ttl=4s", site.url());
@@ -128,6 +132,7 @@ async fn a_short_ttl_does_not_shorten_the_grace_time_of_what_is_left_behind() ->
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn what_is_left_behind_is_killed_before_the_deadline_even_if_elect_is_paused() -> Result<()> {
     let site = Site::any().await?;
     let ttl = site.service.ttl();
@@ -152,6 +157,7 @@ async fn what_is_left_behind_is_killed_before_the_deadline_even_if_elect_is_paus
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_process_substitution_keeps_its_log_inside_and_outside_of_the_command() -> Result<()> {
     let site = Site::any().await?;
     let (election, url) = (site.election("e"), format!("{}&ttl=5m", site.url()));

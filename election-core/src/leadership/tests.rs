@@ -6,6 +6,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
+use election_conformance::{assert_lost, assert_safe};
 use futures::future::BoxFuture;
 use tokio::sync::oneshot;
 use tokio::time::sleep;
@@ -101,9 +102,9 @@ fn the_first_check_after_a_pause_past_the_deadline_fails_and_so_does_every_later
     let leadership = fixture.win().unwrap();
     assert_eq!(leadership.check(), Ok(FencingToken::new(7)));
     fixture.clock.advance(SECOND);
-    assert_eq!(leadership.check(), Err(Loss::Unproven));
+    assert_lost(leadership.check(), Loss::Unproven);
     assert!(fixture.session.prove(START + SECOND).is_err(), "a late proof revives nothing");
-    assert_eq!(leadership.check(), Err(Loss::Unproven));
+    assert_lost(leadership.check(), Loss::Unproven);
 }
 
 #[test]
@@ -112,7 +113,8 @@ fn a_dropped_leadership_removes_its_record_once_and_its_handles_report_resigned(
     let leadership = fixture.win().unwrap();
     let handle = leadership.handle();
     drop(leadership);
-    assert_eq!((fixture.released(), handle.check()), (1, Err(Loss::Resigned)));
+    assert_eq!(fixture.released(), 1);
+    assert_lost(handle.check(), Loss::Resigned);
 }
 
 #[test]
@@ -127,7 +129,7 @@ fn metrics_count_leaderships_and_loss_reasons() {
         depose(&deposed);
         assert!(shown.render().contains("election_leading 1"));
         fixture.clock.advance(SECOND);
-        assert!(lost.check().is_err() && deposed.check().is_err());
+        assert_safe!(lost.check().is_err() && deposed.check().is_err());
     });
     for line in [
         "election_leading 0",
@@ -191,7 +193,8 @@ fn one_deposed_leadership_leaves_the_others_of_its_session_alone() {
     let fixture = Fixture::new();
     let (one, other) = (fixture.win().unwrap(), fixture.win().unwrap());
     depose(&one);
-    assert_eq!((one.check(), other.check()), (Err(Loss::Deposed), Ok(FencingToken::new(7))));
+    assert_lost(one.check(), Loss::Deposed);
+    assert_eq!(other.check(), Ok(FencingToken::new(7)));
 }
 
 #[tokio::test]
@@ -215,7 +218,7 @@ fn a_record_removed_with_its_session_reports_the_session_loss() {
     fixture.session.end(Loss::Closed);
     // The watch reports the deletion before any check has noticed the end of the session.
     depose(&leadership);
-    assert_eq!(leadership.check(), Err(Loss::Closed));
+    assert_lost(leadership.check(), Loss::Closed);
 }
 
 #[tokio::test]
@@ -229,8 +232,8 @@ async fn a_watchdog_that_is_not_restarted_ends_the_leadership_for_good() {
     }
     assert_eq!(leadership.valid_until(), Ok(leadership.now() + SECOND / 20));
     fixture.clock.advance(SECOND / 20);
-    assert_eq!(leadership.check(), Err(Loss::Stalled));
+    assert_lost(leadership.check(), Loss::Stalled);
     leadership.restart_watchdog(SECOND);
-    assert_eq!(leadership.check(), Err(Loss::Stalled));
+    assert_lost(leadership.check(), Loss::Stalled);
     assert!(fixture.session.valid().is_ok(), "the session lives on");
 }

@@ -2,6 +2,7 @@
 
 use std::time::Duration;
 
+use election_conformance::{assert_lost, assert_safe};
 use tokio::time::{sleep, timeout};
 
 use super::Service;
@@ -63,7 +64,7 @@ async fn a_partitioned_leader_stops_before_its_session_expires() {
     }
     let successor = successor.await.unwrap().unwrap();
     assert!(last_claim < successor.now(), "SAFETY BROKEN");
-    assert_eq!(leader.check(), Err(Loss::Unproven));
+    assert_lost(leader.check(), Loss::Unproven);
     assert!(successor.token() > leader.token(), "SAFETY BROKEN");
     // The leadership lasted more than half of the TTL.
     assert!(last_claim.saturating_duration_since(severed) > TTL / 2);
@@ -151,7 +152,7 @@ async fn a_url_names_a_service_of_the_process_and_warns() -> crate::Result<()> {
     crate::util::test_log::assert_logged("every process with this URL leads, and forgets");
     assert!(attempt("memory://").await?.is_none());
     // A service with a new name simulates a process restart.
-    assert!(attempt("memory://new").await?.unwrap().token() > leader.token());
+    assert_safe!(attempt("memory://new").await?.unwrap().token() > leader.token());
     for (url, says) in [
         ("memory://?ttl=5s", "already uses memory:// with a TTL of 600s"),
         ("memory://short?ttl=1ms", "ttl is 1ms"),

@@ -4,6 +4,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
+use election_conformance::assert_lost;
 use election_core::backend::{
     Backend, BackendConfig, CandidateRecord, LeaderFeed, Mailbox, SessionOptionsExt, SessionService,
 };
@@ -161,7 +162,8 @@ async fn a_rejected_session_key_fails_the_campaign_with_session_lost() {
     let election = ElectionName::new("e").unwrap();
     let record = backend.record(&session, &election, &Candidate::new("c").unwrap()).await.unwrap();
     let error = record.join().await.break_value().unwrap().unwrap_err();
-    assert_eq!((error.kind(), session.state.valid()), (ErrorKind::SessionLost, Err(Loss::SessionExpired)));
+    assert_eq!(error.kind(), ErrorKind::SessionLost);
+    assert_lost(session.state.valid(), Loss::SessionExpired);
 }
 
 /// The floor is the lowest candidacy number in flight. It must keep rising, so that the group can drop the

@@ -9,6 +9,7 @@ mod world;
 use std::sync::Arc;
 use std::time::Duration;
 
+use election_conformance::assert_safe;
 use election_core::clock::TokioClock;
 use election_core::recipe::{CandidateExt, Mutex, WorkerContext, request_turn};
 use election_core::{
@@ -225,6 +226,7 @@ async fn a_hung_member_loses_its_shards_and_its_waiting_candidacies_and_comes_ba
     let leadership = world.leadership_of(0);
     sleep(WATCHDOG * 5 / 4 + MOMENT).await;
     assert_eq!(world.shares(), [0, 9, 0]);
+    assert_safe!(leadership.check().is_err());
     assert!(matches!(leadership.check(), Err(Loss::Stalled | Loss::Resigned)));
     world.recover();
     sleep(SETTLING + TTL).await;

@@ -60,7 +60,7 @@ async fn payments_after_a_late_commit(fixture: &Fixture, arrives_when: &str) -> 
 
 #[tokio::test]
 async fn without_the_fence_a_late_commit_records_a_payment_twice() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     fixture.sql(&format!("{}; {DISABLE_FENCE}", SqlFence::CREATE_TABLE)).await?;
     assert_eq!(payments_after_a_late_commit(&fixture, SUCCESSOR_HAS_BEGUN).await?, "2");
     Ok(())
@@ -70,7 +70,7 @@ async fn without_the_fence_a_late_commit_records_a_payment_twice() -> Result<()>
 #[tokio::test]
 async fn with_the_fence_a_late_commit_does_no_harm() -> Result<()> {
     for arrives_when in [SUCCESSOR_HAS_BEGUN, NO_INVOICE_IS_OPEN] {
-        let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+        let fixture = Fixture::start(Duration::ZERO).await?;
         assert_eq!(payments_after_a_late_commit(&fixture, arrives_when).await?, "1", "SAFETY BROKEN");
     }
     Ok(())

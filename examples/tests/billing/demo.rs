@@ -60,40 +60,37 @@ async fn without_idempotency_keys_each_kill_and_pause_charges_twice() {
 
 #[cfg(feature = "paxos")]
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn on_paxos() {
     every_invoice_is_charged_once(&mut billing(&["--backend", "paxos"])).await;
 }
 
 #[cfg(all(feature = "etcd", target_os = "linux"))]
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn on_etcd() {
-    if testkit::need::has(testkit::need::Tool::Etcd) {
-        let etcd = testkit::etcd::Etcd::single().await.unwrap();
-        every_invoice_is_charged_once(&mut billing(&[&format!("etcd://{}?ttl=2s", etcd.authority())])).await;
-    }
+    let etcd = testkit::etcd::Etcd::single().await.unwrap();
+    every_invoice_is_charged_once(&mut billing(&[&format!("etcd://{}?ttl=2s", etcd.authority())])).await;
 }
 
 #[cfg(all(feature = "zk", target_os = "linux"))]
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn on_zookeeper() {
-    if testkit::need::has(testkit::need::Tool::ZooKeeper) {
-        let zk = testkit::zk::Zk::single().await.unwrap();
-        every_invoice_is_charged_once(&mut billing(&[&format!("zk://{}?ttl=4s", zk.authority())])).await;
-    }
+    let zk = testkit::zk::Zk::single().await.unwrap();
+    every_invoice_is_charged_once(&mut billing(&[&format!("zk://{}?ttl=4s", zk.authority())])).await;
 }
 
 #[cfg(all(feature = "postgres", target_os = "linux"))]
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn on_postgres_with_the_invoices_in_the_same_database() {
-    if testkit::need::has(testkit::need::Tool::Postgres) {
-        let postgres = testkit::postgres::Postgres::start().await.unwrap();
-        postgres.sql(0, "CREATE TABLE invoices AS SELECT 'not ours'::text AS owner").await.unwrap();
-        let mut demo = billing(&["--backend", "postgres", "--database", &postgres.url()]);
-        every_invoice_is_charged_once(demo.env("DATABASE_URL", format!("{}?ttl=2s", postgres.url()))).await;
-        let left =
-            "SELECT * FROM invoices UNION SELECT nspname FROM pg_namespace WHERE nspname LIKE 'billing%'";
-        assert_eq!(postgres.sql(0, left).await.unwrap().trim(), "not ours");
-    }
+    let postgres = testkit::postgres::Postgres::start().await.unwrap();
+    postgres.sql(0, "CREATE TABLE invoices AS SELECT 'not ours'::text AS owner").await.unwrap();
+    let mut demo = billing(&["--backend", "postgres", "--database", &postgres.url()]);
+    every_invoice_is_charged_once(demo.env("DATABASE_URL", format!("{}?ttl=2s", postgres.url()))).await;
+    let left = "SELECT * FROM invoices UNION SELECT nspname FROM pg_namespace WHERE nspname LIKE 'billing%'";
+    assert_eq!(postgres.sql(0, left).await.unwrap().trim(), "not ours");
 }
 
 #[tokio::test]

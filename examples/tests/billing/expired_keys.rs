@@ -46,7 +46,7 @@ async fn is_reported_and_not_repeated(fixture: &Fixture, process: &Process, repo
 
 #[tokio::test]
 async fn the_replica_stops_retrying_before_the_key_expires() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (_group, url) = fixture.raft_group().await?;
     fixture.add_work(3).await?;
     let (mut process, _) = fail_first_charge(&fixture, fixture.command(REPLICA, "0", &url)).await?;
@@ -64,7 +64,7 @@ async fn the_replica_stops_retrying_before_the_key_expires() -> Result<()> {
 #[cfg(feature = "schedule")]
 #[tokio::test]
 async fn the_job_stops_retrying_before_the_key_expires() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (_group, url) = fixture.raft_group().await?;
     fixture.sql("INSERT INTO customers SELECT generate_series(1, 3), 1000").await?;
     let command = || fixture.command(env!("CARGO_BIN_EXE_subscriptions"), "0", &url);
@@ -82,7 +82,7 @@ async fn the_job_stops_retrying_before_the_key_expires() -> Result<()> {
 
 #[tokio::test]
 async fn a_shard_stops_retrying_before_the_key_expires() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (coordinator, url) = fixture.raft_group().await?;
     let mut command = Command::new(env!("CARGO_BIN_EXE_sharded_billing"));
     command.args(["worker", "0", &url, &fixture.provider.url("0")]);

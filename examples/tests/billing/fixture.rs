@@ -7,7 +7,6 @@ use election::Coordinator;
 use examples::process::Process;
 use examples::provider::{Options, Provider, Request};
 use tempfile::TempDir;
-use testkit::need::{self, Tool};
 use testkit::ports::Port;
 use testkit::postgres::Postgres;
 use testkit::{READY_WITHIN, until, within};
@@ -30,17 +29,14 @@ pub(crate) struct Fixture {
 }
 
 impl Fixture {
-    /// Returns `None` if PostgreSQL is not installed. `latency` is the provider's.
-    pub(crate) async fn start(latency: Duration) -> Result<Option<Self>> {
-        if !need::has(Tool::Postgres) {
-            return Ok(None);
-        }
+    /// Starts PostgreSQL, and a payment provider with the given `latency`.
+    pub(crate) async fn start(latency: Duration) -> Result<Self> {
         let postgres = Postgres::start().await?;
         for block in PAGES.iter().flat_map(|page| page.split("```sql").skip(1)) {
             postgres.sql(0, block.split("```").next().unwrap_or_default()).await?;
         }
         let provider = Provider::start("127.0.0.1:0", Options { latency, honours_keys: true }).await?;
-        Ok(Some(Self { postgres, provider, directory: tempfile::tempdir()? }))
+        Ok(Self { postgres, provider, directory: tempfile::tempdir()? })
     }
 
     /// Starts a single-member Raft group in this process, and returns it with the URL for its clients.

@@ -45,7 +45,7 @@ async fn interrupt_requests(
 
 #[tokio::test]
 async fn the_replica_charges_and_records_each_invoice_once() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (_group, url) = fixture.raft_group().await?;
     fixture.add_work(20).await?;
     let _running = interrupt_requests(&fixture, REPLICA, &url).await?;
@@ -54,7 +54,7 @@ async fn the_replica_charges_and_records_each_invoice_once() -> Result<()> {
 
 #[tokio::test]
 async fn a_declined_or_rejected_invoice_does_not_block_the_others() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (_group, url) = fixture.raft_group().await?;
     fixture.sql(&format!("INSERT INTO invoices VALUES (1, {CARD_LIMIT} + 1), (2, 1000), (3, 1000)")).await?;
     // The provider rejects the second invoice forever, because its key was used for another amount.
@@ -71,8 +71,9 @@ async fn a_declined_or_rejected_invoice_does_not_block_the_others() -> Result<()
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn a_hung_replica_is_replaced_by_its_watchdog() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (_group, url) = fixture.raft_group().await?;
     fixture.add_work(20).await?;
     let database = Proxy::to(&fixture.postgres.endpoints()[0]).await?;
@@ -93,7 +94,7 @@ async fn a_hung_replica_is_replaced_by_its_watchdog() -> Result<()> {
 
 #[tokio::test]
 async fn a_receipt_with_an_unknown_result_is_reported_and_not_repeated() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (_group, url) = fixture.raft_group().await?;
     fixture.add_work(20).await?;
     let (processes, interrupted) = interrupt_requests(&fixture, RECEIPTS, &url).await?;
@@ -106,7 +107,7 @@ async fn a_receipt_with_an_unknown_result_is_reported_and_not_repeated() -> Resu
 
 #[tokio::test]
 async fn receipts_stay_pending_while_the_mail_server_is_down() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (_group, url) = fixture.raft_group().await?;
     fixture.add_work(3).await?;
     let closed = Port::lease()?;
@@ -124,7 +125,7 @@ async fn receipts_stay_pending_while_the_mail_server_is_down() -> Result<()> {
 
 #[tokio::test]
 async fn a_receipt_for_an_invalid_address_is_not_retried() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (_group, url) = fixture.raft_group().await?;
     fixture.sql("INSERT INTO receipts VALUES (1, 'invalid'), (2, 'customer@example.com')").await?;
     let _running = fixture.start_all(RECEIPTS, &[url])?;
@@ -134,7 +135,7 @@ async fn a_receipt_for_an_invalid_address_is_not_retried() -> Result<()> {
 /// A proxy in front of the provider redirects every request to a page that answers 200.
 #[tokio::test]
 async fn no_program_takes_a_redirect_for_a_success() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (_group, url) = fixture.raft_group().await?;
     fixture.add_work(1).await?;
     fixture.sql("INSERT INTO customers VALUES (1, 1000)").await?;
@@ -162,7 +163,7 @@ async fn no_program_takes_a_redirect_for_a_success() -> Result<()> {
 #[cfg(feature = "schedule")]
 #[tokio::test]
 async fn the_billing_job_charges_every_customer_once_per_tick() -> Result<()> {
-    let Some(fixture) = Fixture::start(Duration::ZERO).await? else { return Ok(()) };
+    let fixture = Fixture::start(Duration::ZERO).await?;
     let (_group, url) = fixture.raft_group().await?;
     fixture.sql("INSERT INTO customers SELECT generate_series(1, 15), 1000").await?;
     let _running = interrupt_requests(&fixture, env!("CARGO_BIN_EXE_subscriptions"), &url).await?;

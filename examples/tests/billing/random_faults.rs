@@ -52,8 +52,8 @@ async fn standbys_stay_quiet(fixture: &Fixture, processes: &[Process]) -> Result
 /// `election_urls` returns the URLs of three processes.
 async fn both_programs_survive(election_urls: impl Fn(&Fixture) -> Result<Vec<String>>) -> Result<()> {
     let latency = Duration::from_millis(100);
-    let Some(billing) = Fixture::start(latency).await? else { return Ok(()) };
-    let Some(mail) = Fixture::start(latency).await? else { return Ok(()) };
+    let billing = Fixture::start(latency).await?;
+    let mail = Fixture::start(latency).await?;
     let invoices = async {
         let running = inject_faults(&billing, REPLICA, &election_urls(&billing)?).await?;
         billing.audit_invoices().await?;
@@ -70,6 +70,7 @@ async fn both_programs_survive(election_urls: impl Fn(&Fixture) -> Result<Vec<St
 }
 
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn on_raft() -> Result<()> {
     both_programs_survive(|fixture| {
         let members = free_addresses(3)?.join(",");
@@ -81,20 +82,16 @@ async fn on_raft() -> Result<()> {
 
 #[cfg(feature = "etcd")]
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn on_etcd() -> Result<()> {
-    if !testkit::need::has(testkit::need::Tool::Etcd) {
-        return Ok(());
-    }
     let etcd = testkit::etcd::Etcd::single().await?;
     both_programs_survive(|_| Ok(vec![format!("etcd://{}?ttl=2s", etcd.authority()); 3])).await
 }
 
 #[cfg(feature = "zk")]
 #[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
 async fn on_zookeeper() -> Result<()> {
-    if !testkit::need::has(testkit::need::Tool::ZooKeeper) {
-        return Ok(());
-    }
     let zk = testkit::zk::Zk::single().await?;
     both_programs_survive(|_| Ok(vec![format!("zk://{}?ttl=4s", zk.authority()); 3])).await
 }

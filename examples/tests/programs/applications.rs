@@ -193,9 +193,6 @@ async fn no_backend_changes_the_features_of_the_applications_rustls() -> Result<
 #[tokio::test]
 #[ignore = "needs the registry"]
 async fn without_a_feature_for_tls_a_url_names_it_and_with_one_it_connects() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
     let files = Certificates::new("app")?;
     let options = PostgresOptions::default().tls(&files).rule("hostnossl all encrypted all reject");
     let postgres = Postgres::start_with(options).await?;
@@ -244,9 +241,6 @@ async fn without_a_feature_for_tls_a_url_names_it_and_with_one_it_connects() -> 
 
 /// Runs two processes of `program`, stops the leader, and checks that the standby takes over.
 async fn hands_over(program: &Path) -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
     let postgres = Postgres::start().await?;
     let start = || Program::spawn(Command::new(program).arg(postgres.url()));
     let mut leader = start();
@@ -312,9 +306,6 @@ async fn the_guides_controller_runs_on_kube_3() -> Result<()> {
     let others = blocks(&page, "toml")[0].1.lines().filter(|line| !line.starts_with('k'));
     application.depend_on(&format!("{}\n{}", others.collect::<Vec<_>>().join("\n"), kube_3()))?;
     let program = application.build("examples/src/bin/controller.rs", "").await?;
-    if !need::has(Tool::Kubernetes) {
-        return Ok(());
-    }
     let admin = Kubernetes::shared().await?.namespace().await?;
     let start = || {
         let (port, mut command) = (Port::lease()?, Command::new(&program));
@@ -376,9 +367,7 @@ async fn the_guides_store_runs_on_sqlite() -> Result<()> {
 #[tokio::test]
 #[ignore = "needs the registry"]
 async fn the_guides_store_runs_on_mariadb() -> Result<()> {
-    if !need::has(Tool::MariaDb) {
-        return Ok(());
-    }
+    need::require(Tool::MariaDb)?;
     let (folder, port) = (tempfile::tempdir()?, Port::lease()?);
     let [data, socket, log] = ["datadir", "socket", "log-error"]
         .map(|name| format!("--{name}={}", folder.path().join(name).display()));

@@ -19,7 +19,6 @@ use anyhow::{Context, Result, bail};
 use rustix::process::Signal;
 use tempfile::NamedTempFile;
 use testkit::kubernetes::Kubernetes;
-use testkit::need::{self, Tool};
 use testkit::peers::RustPeer;
 use testkit::postgres::Postgres;
 use testkit::redis::{Redis, RedisOptions};
@@ -35,16 +34,16 @@ const OLD_TTL: Duration = Duration::from_secs(6);
 /// The longest TTL of the pages' programs.
 const NEW_TTL: Duration = Duration::from_secs(15);
 
-/// Not a test, but the body of the process that [`Releases::start_new`] starts.
+/// The process that [`Releases::start_new`] starts.
 #[test]
+#[ignore = "the entry point of a child process"]
 fn new_release() -> Result<()> {
-    match env::var("COMING_FROM").as_deref() {
-        Ok("kube-lease-manager") => kube_lease_manager::main(),
-        Ok("kube-leader-election") => kube_leader_election::main(),
-        Ok("advisory-lock") => advisory_lock::main(),
-        Ok("set-nx") => set_nx::main(),
-        Ok(other) => bail!("no page is about {other}"),
-        Err(_) => Ok(()),
+    match env::var("COMING_FROM")?.as_str() {
+        "kube-lease-manager" => kube_lease_manager::main(),
+        "kube-leader-election" => kube_leader_election::main(),
+        "advisory-lock" => advisory_lock::main(),
+        "set-nx" => set_nx::main(),
+        other => bail!("no page is about {other}"),
     }
 }
 
@@ -79,7 +78,7 @@ impl Releases {
             RustPeer::SetNx => "REDIS_URL",
         };
         let mut command = Command::new(env::current_exe()?);
-        command.args(["--exact", "coming_from::new_release", "--nocapture", "--quiet"]);
+        command.args(["--exact", "coming_from::new_release", "--ignored", "--nocapture", "--quiet"]);
         self.start(command.env("COMING_FROM", self.peer.name()).env(variable, &self.address))
     }
 
@@ -167,9 +166,6 @@ async fn stop(process: &mut Child, is_killed: bool) {
 }
 
 async fn in_one_lease(peer: RustPeer) -> Result<()> {
-    if !need::has(Tool::Kubernetes) {
-        return Ok(());
-    }
     let admin = Kubernetes::shared().await?.namespace().await?;
     Releases::new(peer, &admin.kubeconfig()?.to_string_lossy())?.take_turns(&admin.url()?).await
 }
@@ -198,9 +194,6 @@ async fn a_new_release_takes_turns_with_kube_leader_election() -> Result<()> {
 #[tokio::test]
 #[ignore = "needs the registry"]
 async fn a_new_release_takes_turns_with_an_advisory_lock() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
     let postgres = Postgres::start().await?;
     let url = postgres.url();
     Releases::new(RustPeer::AdvisoryLock, &url)?.take_turns(&format!("{url}?create=yes")).await
@@ -209,18 +202,12 @@ async fn a_new_release_takes_turns_with_an_advisory_lock() -> Result<()> {
 #[tokio::test]
 #[ignore = "needs the registry"]
 async fn a_new_release_takes_turns_with_set_nx() -> Result<()> {
-    if !need::has(Tool::Redis) {
-        return Ok(());
-    }
     let (_server, url) = start_redis().await?;
     Releases::new(RustPeer::SetNx, &url)?.take_turns(&url).await
 }
 
 #[tokio::test]
 async fn a_release_that_loses_the_advisory_lock_campaigns_again() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
     let postgres = Postgres::start().await?;
     let key = sqlx::postgres::PgAdvisoryLock::new(NAME).key().as_bigint().context("no key")?;
     let terminate = format!(
@@ -233,9 +220,6 @@ async fn a_release_that_loses_the_advisory_lock_campaigns_again() -> Result<()> 
 
 #[tokio::test]
 async fn a_release_that_loses_the_old_key_campaigns_again() -> Result<()> {
-    if !need::has(Tool::Redis) {
-        return Ok(());
-    }
     let (server, url) = start_redis().await?;
     let steal = format!("SET {NAME} another PX {}", OLD_TTL.as_millis());
     Releases::new(RustPeer::SetNx, &url)?.notices(server.run(&steal)).await

@@ -92,9 +92,7 @@ pub(crate) async fn reconciled(admin: &Access, name: &str) -> Result<ConfigMap> 
 
 #[tokio::test]
 async fn the_controller_runs_as_its_manifests_say() -> Result<()> {
-    if !need::has(Tool::Kubernetes) || !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
+    need::require(Tool::Namespaces)?;
     let kubernetes = Kubernetes::shared().await?;
     let admin = kubernetes.namespace().await?;
     admin.apply(include_str!("../../kubernetes/controller.yaml")).await?;
@@ -126,9 +124,7 @@ async fn the_controller_runs_as_its_manifests_say() -> Result<()> {
 
 #[tokio::test]
 async fn the_controller_stops_before_its_first_list_has_arrived() -> Result<()> {
-    if !need::has(Tool::Kubernetes) || !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
+    need::require(Tool::Namespaces)?;
     let kubernetes = Kubernetes::shared().await?;
     let admin = kubernetes.namespace().await?;
     // Change the Role so that the controller is not allowed to list its ConfigMaps.
@@ -149,15 +145,15 @@ async fn a_former_leader_cannot_write(admin: &Access, mut stale: ConfigMap) -> R
     assert!(fence(&mut stale, former) && fence(&mut map, successor));
     let mut fresh = replace(&map).await?;
     assert!(matches!(replace(&stale).await, Err(kube::Error::Api(status)) if status.code == 409));
-    assert!(!fence(&mut fresh, former) && fence(&mut fresh, successor));
+    assert!(
+        !fence(&mut fresh, former) && fence(&mut fresh, successor),
+        "SAFETY BROKEN: the fence admits the wrong leader"
+    );
     Ok(())
 }
 
 #[tokio::test]
 async fn the_controller_runs_from_a_kubeconfig() -> Result<()> {
-    if !need::has(Tool::Kubernetes) {
-        return Ok(());
-    }
     let kubernetes = Kubernetes::shared().await?;
     let admin = kubernetes.namespace().await?;
     let mut reader = Reader::of("kubernetes.md", env!("CARGO_BIN_EXE_controller"))?;

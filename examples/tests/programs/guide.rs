@@ -1,5 +1,5 @@
-//! Checks that the pages in `docs/guide` match this package's files, that their commands work, and that they
-//! show the real output.
+//! Checks that the pages in `docs/guide` have commands that work, and show the real output.
+//! `cargo xtask check` compares their code with this package's files.
 
 mod backends;
 #[cfg(all(feature = "postgres", feature = "etcd"))]
@@ -132,23 +132,6 @@ impl Reader {
         let printed = || async { Ok(Some(self.output()?).filter(|lines| lines.len() >= count)) };
         until(format!("{count} lines of output"), READY_WITHIN, printed).await
     }
-}
-
-#[test]
-fn the_pages_show_the_files_that_are_tested() -> Result<()> {
-    let index = read("docs/guide/README.md")?;
-    for (name, page) in pages()? {
-        ensure!(index.contains(&format!("]({name})")), "the index lacks {name}");
-        let mut schemas = blocks(&page, "sql");
-        schemas.retain(|(before, _)| before.starts_with("<!-- file: "));
-        for (before, code) in [blocks(&page, "rust"), blocks(&page, "yaml"), schemas].concat() {
-            let path = before.strip_prefix("<!-- file: ").and_then(|rest| rest.strip_suffix(" -->"));
-            let path = path.with_context(|| format!("{name}: put <!-- file: PATH --> before each block"))?;
-            let is_shown = read(path)?.split_once("\n\n").is_some_and(|(_comment, rest)| rest == code);
-            ensure!(is_shown, "{name} differs from {path}: copy the file, without its first comment");
-        }
-    }
-    Ok(())
 }
 
 #[test]

@@ -9,6 +9,7 @@ use super::helpers::{
     Campaign, HANG_TIMEOUT, candidate, elector, eventually, lead, name, on_temporary_runtime, records,
     renewed, setup, within,
 };
+use crate::assert_lost;
 
 /// A sole candidate is elected, and its leadership has the right election, candidate and deadline.
 pub async fn a_sole_candidate_is_elected(fixture: &dyn Fixture) {
@@ -50,7 +51,7 @@ pub async fn a_second_candidate_waits_until_the_first_resigns(fixture: &dyn Fixt
     let (handle, token) = (leader.handle(), leader.token());
     leader.resign().await.expect("confirmed");
     let successor = waiting.wins(fixture.prompt()).await;
-    assert_eq!(handle.check(), Err(Loss::Resigned));
+    assert_lost(handle.check(), Loss::Resigned);
     successor.check().expect("it leads");
     assert!(successor.token() > token, "SAFETY BROKEN: tokens out of order");
     records(fixture, &election, 1, fixture.prompt()).await;
@@ -86,7 +87,7 @@ pub async fn candidates_lead_in_the_order_of_arrival(fixture: &dyn Fixture) {
         } else {
             let handle = leader.handle();
             drop(leader);
-            assert_eq!(handle.check(), Err(Loss::Resigned));
+            assert_lost(handle.check(), Loss::Resigned);
         }
         records(fixture, &election, CANDIDATES, fixture.prompt()).await;
     }

@@ -7,6 +7,7 @@ use super::fixture::Fixture;
 use super::helpers::{
     Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, ended_early, lead, records, setup, within,
 };
+use crate::assert_lost;
 
 /// `close` ends leaderships and waiting campaigns, and removes their records. Later campaigns fail with `Closed`, and a
 /// second `close` succeeds.
@@ -17,8 +18,8 @@ pub async fn close_ends_everything(fixture: &dyn Fixture) {
     let next = Campaign::queued(fixture, &*second, &election, 3).await;
     let before = elector(&*first, &election);
     within(HANG_TIMEOUT, "close", first.coordinator().close()).await.expect("confirmed");
-    assert_eq!(leader.check(), Err(Loss::Closed));
-    assert_eq!(other.check(), Err(Loss::Closed));
+    assert_lost(leader.check(), Loss::Closed);
+    assert_lost(other.check(), Loss::Closed);
     let error = own.fails(fixture.prompt()).await;
     assert_eq!(error.kind(), ErrorKind::Closed, "{error}");
     let next = next.wins(fixture.prompt()).await;
@@ -61,7 +62,7 @@ pub async fn a_dropped_close_still_closes(fixture: &dyn Fixture) {
     let coordinator = process.coordinator().clone();
     let _ = super::helpers::drop_at_poll(async move { coordinator.close().await }, 1, super::helpers::QUIET)
         .await;
-    assert_eq!(leader.check(), Err(Loss::Closed));
+    assert_lost(leader.check(), Loss::Closed);
     records(fixture, &election, 0, fixture.prompt()).await;
 }
 

@@ -38,24 +38,22 @@ pub trait Fixture: Send + Sync {
         self.process().await
     }
 
-    /// Starts a process with a [session file](election_core::session_file). Return `None` if the backend does
-    /// not support session files, which skips the laws that need them.
-    async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {
-        let _ = path;
-        None
+    /// Starts a process with a [session file](election_core::session_file). Only the topic `session_file` needs
+    /// this method.
+    async fn process_with_session_file(&self, _path: &Path) -> Box<dyn Process> {
+        not_implemented("process_with_session_file", "session_file")
     }
 
     /// Starts a process with the given [`lock_dir`](election_core::SessionOptions::lock_dir), and with a
-    /// `lock_linger` of zero. Return `None` if other processes cannot reach the service, which skips the law
-    /// that needs a lock directory.
-    async fn process_with_lock_dir(&self, _lock_dir: &Path) -> Option<Box<dyn Process>> {
-        None
+    /// `lock_linger` of zero. Only the topic `restart` needs this method.
+    async fn process_with_lock_dir(&self, _lock_dir: &Path) -> Box<dyn Process> {
+        not_implemented("process_with_lock_dir", "restart")
     }
 
-    /// Returns a [`Revoker`], with which a supervisor ends a crashed process's session. Implement this if the
-    /// fixture supports session files.
+    /// Returns a [`Revoker`], with which a supervisor ends a crashed process's session. Only the topic
+    /// `session_file` needs this method.
     async fn revoker(&self) -> Revoker {
-        unreachable!("a fixture with session files implements this");
+        not_implemented("revoker", "session_file")
     }
 
     /// Maps a law's short election name to the name in the service. If the service has no roots (namespaces),
@@ -85,18 +83,17 @@ pub trait Fixture: Send + Sync {
     /// Returns the number of candidate records in an election, read directly from the service.
     async fn records(&self, election: &ElectionName) -> usize;
 
-    /// Returns the number of watches that the service holds for all its clients. Return `None` if the service
-    /// does not report this number, which skips the law that needs it. Called only with [`Needs::Own`].
-    async fn watches(&self) -> Option<usize> {
-        None
+    /// Returns the number of watches that the service holds for all its clients. Only the topic `leaks` needs
+    /// this method, with [`Needs::Own`].
+    async fn watches(&self) -> usize {
+        not_implemented("watches", "leaks")
     }
 
     /// Deletes the record of the leader with `token`, as an administrator would.
     async fn delete_record(&self, election: &ElectionName, token: FencingToken);
 
-    /// Deletes the record of the last waiting candidate, as an administrator would. Return `false` if the
-    /// service does not support this, which skips the laws that need it.
-    async fn delete_last_record(&self, election: &ElectionName) -> bool;
+    /// Deletes the record of the last waiting candidate, as an administrator would.
+    async fn delete_last_record(&self, election: &ElectionName);
 
     /// Removes an election and everything that the service stores for it, such as its parent path.
     async fn remove_election(&self, election: &ElectionName);
@@ -106,6 +103,10 @@ pub trait Fixture: Send + Sync {
 
     /// Restarts the service with its data, and waits until it serves requests.
     async fn start_service(&self);
+}
+
+fn not_implemented(method: &str, topic: &str) -> ! {
+    panic!("implement `Fixture::{method}`, or pass `without = [{topic}]` to `conformance_tests!`")
 }
 
 /// A simulated process of a [`Fixture`], with fault injection.

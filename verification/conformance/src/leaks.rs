@@ -13,8 +13,8 @@ pub async fn an_observation_dropped_anywhere_leaves_nothing(fixture: &dyn Fixtur
     let ([process, watching], election) = setup(fixture).await;
     // Count the watches before any campaign. A leader watches its own record, and that watch may remain for a
     // moment after the leader's resignation is confirmed.
-    let Some(before) = fixture.watches().await else { return };
-    let gone = || async { fixture.watches().await == Some(before) };
+    let before = fixture.watches().await;
+    let gone = || async { fixture.watches().await == before };
     cycle(&*process, &election).await;
     // Open the observer's connections and session first, so that only observations change the count.
     cycle(&*watching, &election).await;
@@ -32,7 +32,7 @@ pub async fn an_observation_dropped_anywhere_leaves_nothing(fixture: &dyn Fixtur
                 break;
             }
             // Make sure that there is a watch that could leak.
-            let watched = || async { fixture.watches().await > Some(before) };
+            let watched = || async { fixture.watches().await > before };
             eventually(HANG_TIMEOUT, "a watch of an observer", watched).await;
             break;
         }

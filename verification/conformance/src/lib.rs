@@ -27,7 +27,7 @@
 //! #         fn failover_bound(&self) -> Duration { unimplemented!() }
 //! #         async fn records(&self, _: &ElectionName) -> usize { unimplemented!() }
 //! #         async fn delete_record(&self, _: &ElectionName, _: FencingToken) {}
-//! #         async fn delete_last_record(&self, _: &ElectionName) -> bool { false }
+//! #         async fn delete_last_record(&self, _: &ElectionName) {}
 //! #         async fn remove_election(&self, _: &ElectionName) {}
 //! #         async fn stop_service(&self) {}
 //! #         async fn start_service(&self) {}
@@ -35,13 +35,12 @@
 //! # }
 //! # use fixture::MyFixture;
 //!
-//! /// Return `None` to skip the laws, for example if the service is not installed.
-//! async fn my_fixture(needs: Needs) -> Option<MyFixture> {
-//!     Some(match needs {
+//! async fn my_fixture(needs: Needs) -> MyFixture {
+//!     match needs {
 //!         Needs::Shared => MyFixture, // on a service shared with concurrent laws
 //!         Needs::Alone => MyFixture,  // the same, with a TTL that is long enough under load
 //!         Needs::Own => MyFixture,    // on a dedicated service
-//!     })
+//!     }
 //! }
 //!
 //! conformance_tests!(my_fixture); // a `#[test]` per law: campaign::a_sole_candidate_is_elected, …
@@ -66,6 +65,7 @@ pub mod outage;
 pub mod partition;
 pub mod resign;
 pub mod restart;
+mod safety;
 pub mod session;
 pub mod session_file;
 pub mod shards;
@@ -81,5 +81,6 @@ pub mod yielding;
 
 pub use fixture::{Fixture, Needs, Process};
 pub use helpers::large;
+pub use safety::assert_lost;
 pub use stalls::{Stalls, assert_not_expired};
 pub use suite::{Law, run};

@@ -14,6 +14,7 @@ use super::helpers::{
     Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, expires, lead, lead_retrying, records, renewed,
     setup, within,
 };
+use crate::assert_lost;
 
 /// `ended()` completes when the session expires, returns immediately when called later, and the loss is final.
 pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn Fixture) {
@@ -30,12 +31,13 @@ pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn F
     assert!(matches!(loss, Loss::SessionExpired | Loss::Deposed | Loss::Unproven), "{loss:?}");
     within(bound, "ended() of the session's other leadership", second.ended()).await;
     let late = within(HANG_TIMEOUT, "ended() called after the loss", leader.ended()).await;
-    assert_eq!((leader.check(), late), (Err(loss), loss), "the first reason is kept");
+    assert_lost(leader.check(), loss);
+    assert_eq!(late, loss, "the first reason is kept");
     // A new session and a new leadership of the same process do not revive the old one.
     let again = lead_retrying(&*process, &election).await;
     assert!(again.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     assert_eq!(leader.check(), Err(loss), "SAFETY BROKEN: the check of an ended leadership succeeds");
-    assert_eq!(leader.valid_until(), Err(loss));
+    assert_lost(leader.valid_until(), loss);
 }
 
 /// A partitioned leader stops within the TTL by its own clock, because the service confirms no more renewals.
@@ -48,7 +50,7 @@ pub async fn a_partitioned_leader_stops_at_its_deadline(fixture: &dyn Fixture) {
     // Every confirmed renewal was sent before this instant.
     let severed = Instant::now();
     let loss = expires(fixture.ttl() * 2, &leader).await;
-    assert_eq!(leader.check(), Err(loss));
+    assert_lost(leader.check(), loss);
     let lasted = claim.at(HANG_TIMEOUT).await.saturating_duration_since(severed);
     assert!(lasted < fixture.ttl(), "SAFETY BROKEN: it claimed for {lasted:?} after the partition began");
     process.heal().await;
@@ -66,7 +68,7 @@ pub async fn a_deleted_record_deposes_its_leader(fixture: &dyn Fixture) {
     fixture.delete_record(&election, leader.token()).await;
     let loss = within(fixture.prompt(), "ended() after the record was deleted", leader.ended()).await;
     assert_eq!(loss, Loss::Deposed);
-    assert_eq!(leader.check(), Err(Loss::Deposed));
+    assert_lost(leader.check(), Loss::Deposed);
     let successor = waiting.wins(fixture.prompt()).await;
     assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     // The session and its other leaderships are unaffected.
@@ -116,7 +118,7 @@ pub async fn a_leader_whose_work_hangs_is_replaced(fixture: &dyn Fixture) {
         claim.at(HANG_TIMEOUT).await < claimed,
         "SAFETY BROKEN: its claim overlapped with its successor's"
     );
-    assert_eq!(leader.check(), Err(Loss::Stalled));
+    assert_lost(leader.check(), Loss::Stalled);
     assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     // The session and its other leaderships are unaffected.
     elsewhere.check().expect("it leads");
@@ -191,7 +193,7 @@ pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
         .await
         .expect_err("the work has not shut down");
     assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}");
-    assert_eq!(leadership.check(), Err(Loss::Deposed));
+    assert_lost(leadership.check(), Loss::Deposed);
 }
 
 /// A process whose runtime hangs keeps its session, so its waiting campaign can still win. The process must

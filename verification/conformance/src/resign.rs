@@ -8,6 +8,7 @@ use super::helpers::{
     Campaign, HANG_TIMEOUT, PollOutcome, QUIET, drop_at_poll, elector, eventually, expires, lead, records,
     setup, within,
 };
+use crate::assert_lost;
 
 /// The leadership ends when `resign` is called, and its record is gone when `resign` returns.
 pub async fn resign_ends_the_leadership_and_removes_the_record(fixture: &dyn Fixture) {
@@ -18,10 +19,10 @@ pub async fn resign_ends_the_leadership_and_removes_the_record(fixture: &dyn Fix
     let elector = elector(&*process, &election);
     let mut resign = elector.resign(leader);
     if let PollOutcome::Dropped = drop_at_poll(&mut resign, 1, HANG_TIMEOUT).await {
-        assert_eq!(handle.check(), Err(Loss::Resigned));
+        assert_lost(handle.check(), Loss::Resigned);
         within(HANG_TIMEOUT, "the confirmation of a resign", resign).await.expect("confirmed");
     }
-    assert_eq!(handle.check(), Err(Loss::Resigned));
+    assert_lost(handle.check(), Loss::Resigned);
     assert_eq!(within(HANG_TIMEOUT, "ended() called after the loss", handle.ended()).await, Loss::Resigned);
     assert_eq!(fixture.records(&election).await, 0);
 }
@@ -33,7 +34,7 @@ pub async fn a_resign_dropped_anywhere_resigns(fixture: &dyn Fixture) {
         let leader = lead(&*process, &election).await;
         let handle = leader.handle();
         let outcome = drop_at_poll(leader.resign(), polls, HANG_TIMEOUT).await;
-        assert_eq!(handle.check(), Err(Loss::Resigned), "dropped after {polls} polls");
+        assert_lost(handle.check(), Loss::Resigned);
         records(fixture, &election, 0, fixture.prompt()).await;
         if matches!(outcome, PollOutcome::Done(_)) {
             break;
@@ -48,7 +49,7 @@ pub async fn dropping_a_leadership_resigns(fixture: &dyn Fixture) {
     let handle = leader.handle();
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     std::thread::spawn(move || drop(leader)).join().expect("a drop never panics");
-    assert_eq!(handle.check(), Err(Loss::Resigned));
+    assert_lost(handle.check(), Loss::Resigned);
     let successor = waiting.wins(fixture.prompt()).await;
     assert!(successor.token() > handle.token(), "SAFETY BROKEN: tokens out of order");
     records(fixture, &election, 1, fixture.prompt()).await;

@@ -34,20 +34,19 @@ pub async fn a_restart_ends_only_the_dead_session(fixture: &dyn Fixture) {
 /// Tests that a restart ends only the dead session, while the live process is connected to the service `other`.
 /// If `other` is a different cluster, its session ids may collide with those of `fixture`.
 pub async fn with_a_bystander_in(fixture: &dyn Fixture, other: &dyn Fixture) {
-    let Some(host) = cfg!(target_os = "linux").then(|| tempfile::tempdir_in("/dev/shm")) else { return };
-    let (host, election) = (host.expect("a directory"), fixture.election("e"));
+    let host = tempfile::tempdir_in("/dev/shm").expect("a directory");
+    let election = fixture.election("e");
     let start = async |fixture: &dyn Fixture| fixture.process_with_lock_dir(host.path()).await;
-    let Some(crashed) = start(fixture).await else { return };
+    let crashed = start(fixture).await;
     let lock_file = files(host.path()).pop().expect("a lock file");
     let leader = lead(&*crashed, &election).await;
-    let bystander = start(other).await.expect("a process");
+    let bystander = start(other).await;
     let unrelated = lead(&*bystander, &other.election("f")).await;
     // Wait for a renewal, because a renewal may change the session handle that the lock file stores.
     renewed(&leader).await;
     crashed.crash();
     unlock(&lock_file);
     let (stranger, restarted) = join(start(other), start(fixture)).await;
-    let (stranger, restarted) = (stranger.expect("a process"), restarted.expect("a process"));
     let successor = Campaign::start(&*restarted, &election).wins(fixture.prompt()).await;
     assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
     join(renewed(&successor), renewed(&unrelated)).await;

@@ -8,7 +8,9 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 
 use super::fixture::Fixture;
-use super::helpers::{Campaign, candidate, elector, eventually, lead, lead_retrying, records, setup};
+use super::helpers::{
+    Campaign, candidate, elector, ended_early, eventually, lead, lead_retrying, records, setup,
+};
 
 /// A session that expires while a candidate waits fails that campaign with `SessionLost`: it never hangs.
 pub async fn an_expired_session_fails_its_waiting_campaign(fixture: &dyn Fixture) {
@@ -57,9 +59,7 @@ pub async fn a_waiter_whose_record_is_deleted_fails(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
-    if !fixture.delete_last_record(&election).await {
-        return;
-    }
+    fixture.delete_last_record(&election).await;
     let error = waiting.fails(fixture.prompt()).await;
     assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}");
     assert_eq!(fixture.records(&election).await, 1);
@@ -73,12 +73,13 @@ pub async fn a_waiter_whose_record_is_deleted_fails(fixture: &dyn Fixture) {
 pub async fn a_waiter_without_a_record_never_wins(fixture: &dyn Fixture) {
     let ([first, second], election) = setup(fixture).await;
     let leader = lead(&*first, &election).await;
-    let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
-    if !fixture.delete_last_record(&election).await {
-        return;
-    }
+    let mut waiting = Campaign::queued(fixture, &*second, &election, 2).await;
+    fixture.delete_last_record(&election).await;
     fixture.delete_record(&election, leader.token()).await;
-    let error = waiting.fails(fixture.prompt()).await;
+    let error = match waiting.result(fixture.prompt(), "the failure of a campaign").await {
+        Err(error) => error,
+        won => ended_early(won, &leader),
+    };
     assert_eq!(error.kind(), ErrorKind::SessionLost, "{error}");
     assert_eq!(fixture.records(&election).await, 0);
 }

@@ -14,10 +14,10 @@ struct Temporary(PathBuf);
 
 impl Temporary {
     /// Starts a process with this session file.
-    async fn with_process(fixture: &dyn Fixture) -> Option<(Self, Box<dyn Process>)> {
+    async fn with_process(fixture: &dyn Fixture) -> (Self, Box<dyn Process>) {
         let file = Self(env::temp_dir().join(format!("session-{:016x}", random())));
-        let process = fixture.process_with_session_file(&file.0).await?;
-        Some((file, process))
+        let process = fixture.process_with_session_file(&file.0).await;
+        (file, process)
     }
 
     async fn read(&self) -> Contents {
@@ -38,7 +38,7 @@ pub async fn ending_a_stored_session_elects_the_successor_at_once(fixture: &dyn 
     let ([second], election) = setup(fixture).await;
     // Test with a newly opened session, and then after a renewal, which may change the stored session handle.
     for renew in [false, true] {
-        let Some((file, first)) = Temporary::with_process(fixture).await else { return };
+        let (file, first) = Temporary::with_process(fixture).await;
         let revoker = fixture.revoker().await;
         let leader = lead(&*first, &election).await;
         let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
@@ -63,7 +63,7 @@ pub async fn ending_a_stored_session_elects_the_successor_at_once(fixture: &dyn 
 /// Ending a stored session removes all its records, whether they lead or wait.
 pub async fn ending_a_stored_session_removes_all_its_records(fixture: &dyn Fixture) {
     let ([other], election) = setup(fixture).await;
-    let Some((file, crashed)) = Temporary::with_process(fixture).await else { return };
+    let (file, crashed) = Temporary::with_process(fixture).await;
     let leader = lead(&*other, &election).await;
     let _waiting = Campaign::queued(fixture, &*crashed, &election, 2).await;
     let second_election = fixture.election("f");
@@ -79,7 +79,7 @@ pub async fn ending_a_stored_session_removes_all_its_records(fixture: &dyn Fixtu
 /// Closing the coordinator removes the session file, so that a supervisor has no session to end. The session
 /// that the file named no longer exists.
 pub async fn close_removes_the_file(fixture: &dyn Fixture) {
-    let Some((file, process)) = Temporary::with_process(fixture).await else { return };
+    let (file, process) = Temporary::with_process(fixture).await;
     let _leader = lead(&*process, &fixture.election("e")).await;
     let stored = file.read().await;
     process.coordinator().close().await.expect("confirmed");

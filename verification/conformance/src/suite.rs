@@ -15,15 +15,20 @@ pub type Law = for<'a> fn(&'a dyn Fixture) -> Pin<Box<dyn Future<Output = ()> + 
 
 /// Generates a `#[test]` for every law, in one module per topic.
 ///
-/// The argument is an `async fn(`[`Needs`]`) -> Option<impl Fixture>`. If it returns `None`,
-/// the law is skipped.
+/// The first argument is an `async fn(`[`Needs`]`) -> impl Fixture`. To run the laws with a custom runner, for
+/// example in paused time, pass `run = ` followed by a `fn(Needs, `[`Law`]`)` instead. Two options may follow,
+/// in this order:
 ///
-/// To run the laws with a custom runner, for example in paused time, pass `run = ` followed by a
-/// `fn(Needs, `[`Law`]`)`.
+/// - `without = [leaks, restart, session_file]` omits these topics, or some of them. Each needs an optional
+///   method of [`Fixture`].
+/// - `ignore = "reason"` marks all tests as ignored.
+///
+/// The laws that measure speed or generate heavy load are always marked as ignored. Run them with
+/// `cargo test -- --include-ignored`.
 #[macro_export]
 macro_rules! conformance_tests {
-    (run = $run:expr) => {
-        $crate::conformance_tests! { @themes ($run)
+    (run = $run:expr $(, without = [$($without:ident),*])? $(, ignore = $reason:literal)?) => {
+        $crate::conformance_tests! { @topics [$($($without)*)?] ($run $(, $reason)?)
             campaign Shared {
                 a_sole_candidate_is_elected
                 a_leadership_outlives_many_ttls
@@ -58,6 +63,7 @@ macro_rules! conformance_tests {
                 a_successor_leads_in_time_after_a_crash
                 a_partitioned_leader_stops_before_its_successor_starts
                 a_leadership_survives_a_short_partition
+                #[ignore = "extended: measures speed"]
                 a_handover_is_far_faster_than_a_takeover
                 a_crashed_waiter_is_skipped
                 a_crash_loop_hides_no_crashed_waiter
@@ -92,9 +98,11 @@ macro_rules! conformance_tests {
                 a_new_session_replaces_an_expired_one
                 repeated_expiries_leave_nothing
             }
+            #[cfg(target_os = "linux")]
             restart Shared {
                 a_restart_ends_only_the_dead_session
             }
+            #[cfg(target_os = "linux")]
             session_file Shared {
                 ending_a_stored_session_elects_the_successor_at_once
                 ending_a_stored_session_removes_all_its_records
@@ -183,6 +191,7 @@ macro_rules! conformance_tests {
                 a_waiter_keeps_its_place_through_a_short_outage
             }
             load Alone {
+                #[ignore = "extended: generates heavy load"]
                 a_thousand_elections_share_one_session
                 many_large_values_are_listed
             }
@@ -194,27 +203,43 @@ macro_rules! conformance_tests {
             }
         }
     };
-    ($fixture:expr) => {
-        $crate::conformance_tests!(run = |needs, law| $crate::run(needs, $fixture(needs), law));
+    (@topics $without:tt $options:tt $($(#[$cfg:meta])? $topic:ident $needs:ident $laws:tt)*) => {
+        $($(#[$cfg])? $crate::conformance_tests! { @topic $topic $without $options $needs $laws })*
     };
-    (@themes $run:tt $($topic:ident $needs:ident { $($law:ident)* })*) => {
-        $($crate::conformance_tests! { @topic $run $topic $needs $($law)* })*
+    // Search `without` for the topic, and generate the topic's module if the search reaches the end.
+    (@topic leaks [leaks $($others:ident)*] $($rest:tt)*) => {};
+    (@topic restart [restart $($others:ident)*] $($rest:tt)*) => {};
+    (@topic session_file [session_file $($others:ident)*] $($rest:tt)*) => {};
+    (@topic $topic:ident [$other:ident $($others:ident)*] $($rest:tt)*) => {
+        $crate::conformance_tests! { @topic $topic [$($others)*] $($rest)* }
     };
-    (@topic ($run:expr) $topic:ident $needs:ident $($law:ident)*) => {
+    (@topic $topic:ident [] ($run:expr $(, $reason:literal)?) $needs:ident $laws:tt) => {
+        $crate::conformance_tests! { @module $topic ($run) [$($reason)?] $needs $laws }
+    };
+    (@module $topic:ident ($run:expr) $reason:tt $needs:ident { $($(#[ignore = $own:literal])? $law:ident)* }) => {
         mod $topic {
             // The fixture's name is resolved where the macro is called.
             use super::*;
 
             const RUN: fn($crate::Needs, $crate::Law) = $run;
 
-            $(#[test]
-            fn $law() {
-                RUN(
-                    $crate::Needs::$needs,
-                    |fixture| ::std::boxed::Box::pin($crate::$topic::$law(fixture)),
-                );
-            })*
+            $($crate::conformance_tests! { @law $topic $needs $law $reason [$($own)?] })*
         }
+    };
+    // A test can have only one reason to be ignored.
+    (@law $topic:ident $needs:ident $law:ident [$reason:literal] [$own:literal]) => {
+        $crate::conformance_tests! { @law $topic $needs $law [$reason] [] }
+    };
+    (@law $topic:ident $needs:ident $law:ident [$($reason:literal)?] [$($own:literal)?]) => {
+        #[test]
+        $(#[ignore = $reason])?
+        $(#[ignore = $own])?
+        fn $law() {
+            RUN($crate::Needs::$needs, |fixture| ::std::boxed::Box::pin($crate::$topic::$law(fixture)));
+        }
+    };
+    ($fixture:expr $(, $($options:tt)*)?) => {
+        $crate::conformance_tests!(run = |needs, law| $crate::run(needs, $fixture(needs), law) $(, $($options)*)?);
     };
 }
 
@@ -222,14 +247,14 @@ macro_rules! conformance_tests {
 ///
 /// # Panics
 /// If the law is violated. Also, with a message that begins with `TIMING`, if the machine stalls for half a TTL.
-pub fn run<F: Fixture>(needs: Needs, fixture: impl Future<Output = Option<F>>, law: Law) {
+pub fn run<F: Fixture>(needs: Needs, fixture: impl Future<Output = F>, law: Law) {
     // Two threads, so that the backend's tasks run in parallel with the law, as in production.
     let runtime = tokio::runtime::Builder::new_multi_thread().worker_threads(2).enable_all().build();
     let runtime = runtime.expect("a runtime");
     runtime.block_on(async {
         // Create the fixture before waiting for other laws to finish. The fixture keeps a shared service
         // running in the meantime.
-        let Some(fixture) = fixture.await else { return };
+        let fixture = fixture.await;
         let watched = async {
             let stalls = Stalls::watch();
             let mut running = law(&fixture);

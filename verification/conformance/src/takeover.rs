@@ -11,6 +11,7 @@ use super::helpers::{
     first_claim, lead, lead_retrying, records, renewed, setup, unwatched_expiry, within,
 };
 use super::list_candidates::list;
+use crate::assert_safe;
 
 /// After a crash, the next candidate leads within the maximum failover time, but not before the crashed
 /// leader's deadline.
@@ -42,6 +43,7 @@ pub async fn a_partitioned_leader_stops_before_its_successor_starts(fixture: &dy
         let successor = waiting.wins(fixture.failover_bound()).await;
         let claimed = first_claim(&successor);
         assert_no_overlap(claim.at(fixture.ttl()).await, claimed);
+        assert_safe!(leader.check().is_err());
         assert!(matches!(leader.check(), Err(Loss::Unproven | Loss::SessionExpired)), "{leader:?}");
         first.heal().await;
         // The old leader is reconnected, and its resignation must not affect the successor.

@@ -12,6 +12,7 @@ use super::helpers::{
 };
 use super::list_candidates::list;
 use super::observe::Observer;
+use crate::assert_lost;
 
 /// Empty, text, binary, separator-like and maximum-size values all round-trip.
 pub async fn values_round_trip(fixture: &dyn Fixture) {
@@ -78,7 +79,7 @@ async fn change(leader: &Leadership, value: impl Into<bytes::Bytes>) {
 
 /// Returns the cause of an error, which must be [`ErrorKind::NotLeader`].
 fn loss_of(outcome: Result<()>) -> Loss {
-    let error = outcome.expect_err("the leadership has ended");
+    let error = outcome.expect_err("SAFETY BROKEN: a former leader has changed the value");
     assert_eq!(error.kind(), ErrorKind::NotLeader, "{error}");
     *error.downcast_ref().expect("the loss is the cause")
 }
@@ -186,6 +187,6 @@ pub async fn set_value_in_a_partition_fails_with_the_leadership(fixture: &dyn Fi
     }
     let loss = loss_of(changed);
     assert_eq!(ErrorKind::from(loss), ErrorKind::SessionLost);
-    assert_eq!(leader.check(), Err(loss));
+    assert_lost(leader.check(), loss);
     assert_eq!(loss_of(leader.resign().await), loss);
 }

@@ -20,8 +20,8 @@ static TTL: LazyLock<Duration> = LazyLock::new(|| {
 struct Memory(Service);
 
 /// Every law gets its own service, which is cheap.
-async fn memory(_needs: Needs) -> Option<Memory> {
-    Some(Memory(Service::builder().ttl(*TTL).build().expect("a valid TTL")))
+async fn memory(_needs: Needs) -> Memory {
+    Memory(Service::builder().ttl(*TTL).build().expect("a valid TTL"))
 }
 
 #[async_trait]
@@ -31,12 +31,9 @@ impl Fixture for Memory {
         Box::new(MemoryProcess { coordinator })
     }
 
-    async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {
-        if !cfg!(target_os = "linux") {
-            return None;
-        }
+    async fn process_with_session_file(&self, path: &Path) -> Box<dyn Process> {
         let coordinator = self.0.connect_with_session_file(SessionFile::new(path, "").expect("a valid path"));
-        Some(Box::new(MemoryProcess { coordinator }))
+        Box::new(MemoryProcess { coordinator })
     }
 
     async fn revoker(&self) -> election_core::backend::Revoker {
@@ -55,17 +52,17 @@ impl Fixture for Memory {
         self.0.records(election)
     }
 
-    async fn watches(&self) -> Option<usize> {
-        Some(self.0.observers())
+    async fn watches(&self) -> usize {
+        self.0.observers()
     }
 
     async fn delete_record(&self, election: &ElectionName, token: FencingToken) {
         assert!(self.0.delete_record(election, token), "no record of {election} has the token {token}");
     }
 
-    async fn delete_last_record(&self, election: &ElectionName) -> bool {
+    async fn delete_last_record(&self, election: &ElectionName) {
         let last = self.0.tokens(election).pop().expect("a candidate waits");
-        self.0.delete_record(election, last)
+        assert!(self.0.delete_record(election, last), "the last record of {election} has already gone");
     }
 
     async fn remove_election(&self, election: &ElectionName) {
@@ -116,4 +113,5 @@ impl Process for MemoryProcess {
     }
 }
 
-conformance_tests!(memory);
+// Lock files let another process end a session, but only this process can reach the service.
+conformance_tests!(memory, without = [restart]);

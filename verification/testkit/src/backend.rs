@@ -4,11 +4,7 @@ use std::{fmt, time::Duration};
 
 use clap::ValueEnum;
 
-use crate::{
-    etcd::EtcdOptions,
-    need::{self, Tool},
-    zk::ZkOptions,
-};
+use crate::{etcd::EtcdOptions, zk::ZkOptions};
 
 /// A service that elections run on.
 #[derive(Clone, Copy, Debug, PartialEq, Eq, Hash, ValueEnum)]
@@ -75,22 +71,6 @@ impl Backend {
     /// Whether its servers are members that an application can embed.
     pub fn is_embedded(self) -> bool {
         matches!(self, Self::Raft | Self::Paxos)
-    }
-
-    /// Whether its servers are installed. If not, prints a message.
-    ///
-    /// # Panics
-    /// Under CI, when they are not.
-    pub fn is_installed(self) -> bool {
-        match self {
-            Self::Etcd => need::has(Tool::Etcd),
-            Self::Zk => need::has(Tool::ZooKeeper),
-            Self::Postgres => need::has(Tool::Postgres),
-            Self::Kubernetes => need::has(Tool::Kubernetes),
-            Self::Redis => need::has(Tool::Redis),
-            Self::S3 => need::has(Tool::Minio),
-            Self::Raft | Self::Paxos | Self::Memory => true,
-        }
     }
 
     /// The sessions' TTL.

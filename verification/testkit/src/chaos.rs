@@ -70,6 +70,7 @@ pub async fn run(
     at_once: Option<usize>,
     progress: &Progress,
 ) -> Result<Outcome> {
+    kinds.iter().try_for_each(|kind| kind.require_tools())?;
     let histories = settings.histories();
     fs::create_dir_all(&histories).with_context(|| format!("cannot create {}", histories.display()))?;
     progress.now("starting the servers and the workers");

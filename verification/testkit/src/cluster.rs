@@ -21,7 +21,6 @@ use crate::{
     Backend, READY_WITHIN, Record, Tuning,
     etcd::Etcd,
     kubernetes::{Kubernetes, KubernetesOptions, KubernetesService},
-    need::{self, Tool},
     net::{Family, Host, Net},
     postgres::{Postgres, PostgresOptions},
     raft::{RaftCluster, RaftOptions},
@@ -166,14 +165,6 @@ impl Settings {
     pub fn sink(&self) -> PathBuf {
         self.folder.join("sink.sqlite")
     }
-}
-
-/// Whether this machine can run a cluster. If not, prints what is missing.
-///
-/// # Panics
-/// Under CI, when it cannot.
-pub fn is_possible(backend: Backend) -> bool {
-    backend.is_installed() && need::has(Tool::Namespaces)
 }
 
 /// A candidate, and its record as the service has it.

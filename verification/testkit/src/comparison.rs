@@ -34,7 +34,7 @@ use tokio::time::{Instant, sleep};
 use crate::{
     Backend, Node,
     chaos::Progress,
-    cluster::{Clock, Cluster, ROOT, is_possible},
+    cluster::{Clock, Cluster, ROOT},
     faults::{self, Exercise, Injected},
 };
 use leader_activity::LeaderActivity;
@@ -189,7 +189,6 @@ pub async fn run(args: &Args) -> Result<()> {
     let all = || Library::value_variants().to_vec();
     let libraries = if args.libraries.is_empty() { all() } else { args.libraries.clone() };
     for library in &libraries {
-        ensure!(is_possible(library.backend()), "a prerequisite is missing: see the message above");
         library.build()?;
     }
     // An absolute path, because the candidates run in another directory.

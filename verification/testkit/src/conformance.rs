@@ -119,12 +119,12 @@ impl<S: Service> Fixture for ServerFixture<S> {
         self.start_process(|authority| self.service.admin_url(authority, &self.root)).await
     }
 
-    async fn process_with_session_file(&self, path: &Path) -> Option<Box<dyn Process>> {
-        Some(self.process_with("session_file", path).await)
+    async fn process_with_session_file(&self, path: &Path) -> Box<dyn Process> {
+        self.process_with("session_file", path).await
     }
 
-    async fn process_with_lock_dir(&self, lock_dir: &Path) -> Option<Box<dyn Process>> {
-        Some(self.process_with("lock_dir", lock_dir).await)
+    async fn process_with_lock_dir(&self, lock_dir: &Path) -> Box<dyn Process> {
+        self.process_with("lock_dir", lock_dir).await
     }
 
     async fn revoker(&self) -> election::revoke::Revoker {
@@ -154,8 +154,8 @@ impl<S: Service> Fixture for ServerFixture<S> {
         records(&*self.service, &self.root, election).await.len()
     }
 
-    async fn watches(&self) -> Option<usize> {
-        Some(self.service.watches().await.expect("the servers' count of watches"))
+    async fn watches(&self) -> usize {
+        self.service.watches().await.expect("the servers' count of watches")
     }
 
     async fn delete_record(&self, election: &ElectionName, token: FencingToken) {
@@ -165,10 +165,9 @@ impl<S: Service> Fixture for ServerFixture<S> {
         self.try_delete(election, first).await;
     }
 
-    async fn delete_last_record(&self, election: &ElectionName) -> bool {
+    async fn delete_last_record(&self, election: &ElectionName) {
         let records = records(&*self.service, &self.root, election).await;
         self.try_delete(election, records.last().expect("a waiting candidate")).await;
-        true
     }
 
     async fn remove_election(&self, election: &ElectionName) {
@@ -255,49 +254,44 @@ pub mod etcd {
     use super::ServerFixture;
     use crate::{
         etcd::{Etcd, EtcdOptions},
-        need::{self, Tool},
         service::{EtcdService, Shared, slowed},
     };
 
-    /// One server of the oldest etcd that we support; `None` if that is not installed.
+    /// One server of the oldest etcd that we support.
     ///
     /// # Panics
-    /// When etcd does not start, and under CI when it is missing.
-    pub async fn oldest(needs: Needs) -> Option<ServerFixture<EtcdService>> {
+    /// If etcd is missing or does not start.
+    pub async fn oldest(needs: Needs) -> ServerFixture<EtcdService> {
         static SERVER: Shared<Etcd> = Shared::new();
-        fixture(&SERVER, needs, Tool::OldestEtcd, EtcdOptions::new().oldest()).await
+        fixture(&SERVER, needs, EtcdOptions::new().oldest()).await
     }
 
     /// One server of the current release.
     ///
     /// # Panics
     /// As [`oldest`].
-    pub async fn single(needs: Needs) -> Option<ServerFixture<EtcdService>> {
+    pub async fn single(needs: Needs) -> ServerFixture<EtcdService> {
         static SERVER: Shared<Etcd> = Shared::new();
-        fixture(&SERVER, needs, Tool::Etcd, EtcdOptions::new()).await
+        fixture(&SERVER, needs, EtcdOptions::new()).await
     }
 
     /// Three servers of the current release.
     ///
     /// # Panics
     /// As [`oldest`].
-    pub async fn cluster(needs: Needs) -> Option<ServerFixture<EtcdService>> {
+    pub async fn cluster(needs: Needs) -> ServerFixture<EtcdService> {
         static SERVERS: Shared<Etcd> = Shared::new();
-        fixture(&SERVERS, needs, Tool::Etcd, EtcdOptions::new().nodes(3)).await
+        fixture(&SERVERS, needs, EtcdOptions::new().nodes(3)).await
     }
 
     async fn fixture(
         shared: &'static Shared<Etcd>,
         needs: Needs,
-        tool: Tool,
         options: EtcdOptions,
-    ) -> Option<ServerFixture<EtcdService>> {
-        if !need::has(tool) {
-            return None;
-        }
+    ) -> ServerFixture<EtcdService> {
         let ttl = slowed(options.minimum_ttl());
         let servers = shared.get(needs, async || Etcd::start(options).await).await.expect("etcd");
-        Some(ServerFixture::new(EtcdService::over(servers, ttl)))
+        ServerFixture::new(EtcdService::over(servers, ttl))
     }
 }
 
@@ -310,44 +304,39 @@ pub mod zk {
 
     use super::ServerFixture;
     use crate::{
-        need::{self, Tool},
         service::{Shared, ZkService, slowed},
         zk::{Zk, ZkOptions},
     };
 
-    /// One server of the oldest ZooKeeper that we support; `None` if that is not installed.
+    /// One server of the oldest ZooKeeper that we support.
     ///
     /// # Panics
-    /// When ZooKeeper does not start, and under CI when it is missing.
-    pub async fn oldest(needs: Needs) -> Option<ServerFixture<ZkService>> {
+    /// If ZooKeeper is missing or does not start.
+    pub async fn oldest(needs: Needs) -> ServerFixture<ZkService> {
         static SERVER: Shared<Zk> = Shared::new();
-        fixture(&SERVER, needs, Tool::OldestZooKeeper, ZkOptions::new().oldest(), 100).await
+        fixture(&SERVER, needs, ZkOptions::new().oldest(), 100).await
     }
 
     /// Three servers of the current release.
     ///
     /// # Panics
     /// As [`oldest`].
-    pub async fn ensemble(needs: Needs) -> Option<ServerFixture<ZkService>> {
+    pub async fn ensemble(needs: Needs) -> ServerFixture<ZkService> {
         static SERVERS: Shared<Zk> = Shared::new();
         // Long ticks: while other laws start their servers, a response can take up to half a second.
-        fixture(&SERVERS, needs, Tool::ZooKeeper, ZkOptions::new().nodes(3), 300).await
+        fixture(&SERVERS, needs, ZkOptions::new().nodes(3), 300).await
     }
 
     async fn fixture(
         shared: &'static Shared<Zk>,
         needs: Needs,
-        tool: Tool,
         options: ZkOptions,
         tick_ms: u64,
-    ) -> Option<ServerFixture<ZkService>> {
-        if !need::has(tool) {
-            return None;
-        }
+    ) -> ServerFixture<ZkService> {
         let options = options.fast().tick(slowed(Duration::from_millis(tick_ms)));
         let ttl = options.maximum_session();
         let servers = shared.get(needs, async || Zk::start(options).await).await.expect("ZooKeeper");
-        Some(ServerFixture::new(ZkService::over(servers, ttl)))
+        ServerFixture::new(ZkService::over(servers, ttl))
     }
 }
 
@@ -360,40 +349,33 @@ pub mod postgres {
 
     use super::ServerFixture;
     use crate::{
-        need::{self, Tool},
         postgres::{PgBouncer, Postgres},
         service::{PostgresService, Shared, Used, slowed},
     };
 
     const TTL: Duration = Duration::from_millis(1600);
 
-    /// One server; `None` if Postgres is not installed.
+    /// One server.
     ///
     /// # Panics
-    /// When Postgres does not start, and under CI when it is missing.
-    pub async fn direct(needs: Needs) -> Option<ServerFixture<PostgresService>> {
-        Some(ServerFixture::new(PostgresService::new(server(needs).await?, None, slowed(TTL))))
+    /// If Postgres is missing or does not start.
+    pub async fn direct(needs: Needs) -> ServerFixture<PostgresService> {
+        ServerFixture::new(PostgresService::new(server(needs).await, None, slowed(TTL)))
     }
 
     /// The same behind a PgBouncer in transaction mode, where there are no notifications.
     ///
     /// # Panics
     /// As [`direct`].
-    pub async fn pooled() -> Option<ServerFixture<PostgresService>> {
-        if !need::has(Tool::PgBouncer) {
-            return None;
-        }
-        let server = server(Needs::Shared).await?;
+    pub async fn pooled() -> ServerFixture<PostgresService> {
+        let server = server(Needs::Shared).await;
         let pooler = PgBouncer::start(&server, 3).await.expect("PgBouncer");
-        Some(ServerFixture::new(PostgresService::new(server, Some(pooler), slowed(TTL))))
+        ServerFixture::new(PostgresService::new(server, Some(pooler), slowed(TTL)))
     }
 
-    async fn server(needs: Needs) -> Option<Used<Postgres>> {
+    async fn server(needs: Needs) -> Used<Postgres> {
         static SERVER: Shared<Postgres> = Shared::new();
-        if !need::has(Tool::Postgres) {
-            return None;
-        }
-        Some(SERVER.get(needs, async || Postgres::start().await).await.expect("Postgres"))
+        SERVER.get(needs, async || Postgres::start().await).await.expect("Postgres")
     }
 }
 
@@ -407,22 +389,18 @@ pub mod kubernetes {
     use super::ServerFixture;
     use crate::{
         kubernetes::{Kubernetes, KubernetesOptions, KubernetesService},
-        need::{self, Tool},
         service::{Shared, slowed},
     };
 
-    /// A namespace on one API server; `None` if that is not installed.
+    /// A namespace on one API server.
     ///
     /// # Panics
-    /// When it does not start, and under CI when it is missing.
-    pub async fn server(needs: Needs, ttl: Duration) -> Option<ServerFixture<KubernetesService>> {
+    /// If the server is missing or does not start.
+    pub async fn server(needs: Needs, ttl: Duration) -> ServerFixture<KubernetesService> {
         static SERVER: Shared<Kubernetes> = Shared::new();
-        if !need::has(Tool::Kubernetes) {
-            return None;
-        }
         let start = async || Kubernetes::start(KubernetesOptions::new()).await;
         let server = SERVER.get(needs, start).await.expect("an API server");
-        Some(ServerFixture::new(KubernetesService::over(server, slowed(ttl)).await.expect("a namespace")))
+        ServerFixture::new(KubernetesService::over(server, slowed(ttl)).await.expect("a namespace"))
     }
 }
 
@@ -439,11 +417,11 @@ pub mod redis {
         service::{Shared, slowed},
     };
 
-    /// One Redis server; `None` if that is not installed.
+    /// One Redis server.
     ///
     /// # Panics
-    /// When it does not start, and under CI when it is missing.
-    pub async fn server(needs: Needs) -> Option<ServerFixture<RedisService>> {
+    /// If the server is missing or does not start.
+    pub async fn server(needs: Needs) -> ServerFixture<RedisService> {
         static SERVER: Shared<Redis> = Shared::new();
         fixture(&SERVER, needs, RedisOptions::new()).await
     }
@@ -452,7 +430,7 @@ pub mod redis {
     ///
     /// # Panics
     /// As [`server`].
-    pub async fn valkey(needs: Needs) -> Option<ServerFixture<RedisService>> {
+    pub async fn valkey(needs: Needs) -> ServerFixture<RedisService> {
         static SERVER: Shared<Redis> = Shared::new();
         fixture(&SERVER, needs, RedisOptions::new().valkey()).await
     }
@@ -461,15 +439,12 @@ pub mod redis {
         shared: &'static Shared<Redis>,
         needs: Needs,
         options: RedisOptions,
-    ) -> Option<ServerFixture<RedisService>> {
-        if !options.is_installed() {
-            return None;
-        }
+    ) -> ServerFixture<RedisService> {
         let ttl = slowed(Duration::from_millis(1600));
         let server = shared.get(needs, async || Redis::start(options).await).await.expect("Redis");
         let fixture = ServerFixture::new(RedisService::over(server, ttl));
         fixture.service.server().open(&fixture.root, ttl).await.expect("an open root");
-        Some(fixture)
+        fixture
     }
 }
 
@@ -483,21 +458,17 @@ pub mod minio {
     use super::ServerFixture;
     use crate::{
         minio::{Minio, MinioService},
-        need::{self, Tool},
         service::{Shared, slowed},
     };
 
-    /// A prefix on one server; `None` if that is not installed.
+    /// A prefix on one server.
     ///
     /// # Panics
-    /// When it does not start, and under CI when it is missing.
-    pub async fn server(needs: Needs, ttl: Duration) -> Option<ServerFixture<MinioService>> {
+    /// If the server is missing or does not start.
+    pub async fn server(needs: Needs, ttl: Duration) -> ServerFixture<MinioService> {
         static SERVER: Shared<Minio> = Shared::new();
-        if !need::has(Tool::Minio) {
-            return None;
-        }
         let server = SERVER.get(needs, async || Minio::start().await).await.expect("MinIO");
-        Some(ServerFixture::new(MinioService::over(server, slowed(ttl))))
+        ServerFixture::new(MinioService::over(server, slowed(ttl)))
     }
 }
 
@@ -543,27 +514,27 @@ pub mod raft {
     ///
     /// # Panics
     /// When the group does not form.
-    pub async fn clients(members: usize, needs: Needs, program: &str) -> Option<ServerFixture<RaftService>> {
+    pub async fn clients(members: usize, needs: Needs, program: &str) -> ServerFixture<RaftService> {
         static GROUP: Shared<RaftCluster> = Shared::new();
         let options = RaftOptions::new(Path::new(program)).nodes(members).secure();
         let members =
             GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Raft group");
         // A test that runs alone waits for no expiry, so its sessions can outlast a stall of a large group.
         let ttl = slowed(if needs == Needs::Alone && members.nodes() > 3 { TTL * 4 } else { TTL });
-        Some(ServerFixture::new(RaftService::over(members, ttl).await.expect("a valid configuration")))
+        ServerFixture::new(RaftService::over(members, ttl).await.expect("a valid configuration"))
     }
 
     /// The same on a Paxos group of three. `program` is the path of `testkit-paxos-node`.
     ///
     /// # Panics
     /// When the group is not founded.
-    pub async fn paxos_clients(needs: Needs, program: &str) -> Option<ServerFixture<RaftService>> {
+    pub async fn paxos_clients(needs: Needs, program: &str) -> ServerFixture<RaftService> {
         static GROUP: Shared<RaftCluster> = Shared::new();
         let options = RaftOptions::paxos(program).secure();
         let members =
             GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Paxos group");
         let ttl = slowed(TTL).min(MAX_TTL);
-        Some(ServerFixture::new(RaftService::over(members, ttl).await.expect("a valid configuration")))
+        ServerFixture::new(RaftService::over(members, ttl).await.expect("a valid configuration"))
     }
 
     /// A fixture whose first process embeds the group leader; later processes are clients.
@@ -651,10 +622,10 @@ pub mod raft {
             self.queue(election).await.len()
         }
 
-        async fn watches(&self) -> Option<usize> {
+        async fn watches(&self) -> usize {
             let group = self.admin.status().await;
             assert!(group.members.iter().all(|member| member.state.is_ok()), "{group:?}");
-            Some(usize::try_from(group.observers).expect("as many as fit into memory"))
+            usize::try_from(group.observers).expect("as many as fit into memory")
         }
 
         async fn delete_record(&self, election: &ElectionName, token: FencingToken) {
@@ -664,9 +635,8 @@ pub mod raft {
             self.remove(election, leader).await;
         }
 
-        async fn delete_last_record(&self, election: &ElectionName) -> bool {
+        async fn delete_last_record(&self, election: &ElectionName) {
             self.remove(election, self.queue(election).await.last().expect("a waiting candidate")).await;
-            true
         }
 
         async fn remove_election(&self, election: &ElectionName) {

@@ -137,6 +137,7 @@ impl Etcd {
     /// # Errors
     /// When etcd is not installed, ends by itself (its log is in the message) or is not ready in time.
     pub async fn start(options: EtcdOptions) -> Result<Self> {
+        need::require(if options.oldest { need::Tool::OldestEtcd } else { need::Tool::Etcd })?;
         let ports = |host: &Arc<Host>| Ok(Ports { peer: host.port(2380)?, metrics: host.port(2381)? });
         let ports = options.hosts.iter().map(ports).collect::<Result<Vec<_>>>()?;
         let servers = ProbedServers::new(Servers::new("etcd-", &options.hosts, 2379)?);

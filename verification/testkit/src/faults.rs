@@ -200,9 +200,9 @@ impl Kind {
             && (elects || !self.elects)
     }
 
-    /// Whether this machine has the tools for it.
-    pub fn is_possible(&self) -> bool {
-        !self.name.starts_with("clock-") || Tool::Faketime.is_present()
+    /// Checks that this machine has the tools to inject the fault.
+    pub(crate) fn require_tools(&self) -> Result<()> {
+        if self.name.starts_with("clock-") { need::require(Tool::Faketime) } else { Ok(()) }
     }
 }
 
@@ -222,12 +222,11 @@ pub fn find(name: &str) -> Result<&'static Kind> {
     found.with_context(|| format!("there is no fault {name:?}: give one of {}", all()))
 }
 
-/// All faults that are possible on a service, on this machine. Under CI none may be missing.
+/// Returns all faults that apply to a backend.
 pub fn all(backend: Backend) -> Vec<&'static Kind> {
-    let _ = need::has(Tool::Faketime);
     // After a flush, tokens rise only if no clock was far ahead. So that fault must be asked for.
     let is_safe = |kind: &Kind| backend != Backend::Redis || kind.name != "clock-step";
-    KINDS.iter().filter(|kind| kind.applies_to(backend) && kind.is_possible() && is_safe(kind)).collect()
+    KINDS.iter().filter(|kind| kind.applies_to(backend) && is_safe(kind)).collect()
 }
 
 /// A range of durations that all count.

@@ -7,11 +7,8 @@
 //!
 //! ```no_run
 //! # async fn demo() -> anyhow::Result<()> {
-//! use testkit::{etcd::Etcd, need, need::Tool, proxy::Proxy};
+//! use testkit::{etcd::Etcd, proxy::Proxy};
 //!
-//! if !need::has(Tool::Etcd) {
-//!     return Ok(());
-//! }
 //! let etcd = Etcd::three().await?;
 //! let proxy = Proxy::to(&etcd.endpoints()[0]).await?;
 //! proxy.sever();

@@ -48,6 +48,7 @@ impl Minio {
 
     /// The same on that host.
     pub(crate) async fn start_on(host: Arc<Host>) -> Result<Self> {
+        need::require(need::Tool::Minio)?;
         let mut servers = ProbedServers::new(Servers::new("minio-", slice::from_ref(&host), 9000)?);
         let (folder, address) = (servers.folder().display().to_string(), servers.address(0));
         let env =

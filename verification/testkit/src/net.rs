@@ -68,7 +68,7 @@ impl Net {
     /// A bridge without hosts. The hosts will have IPv4 addresses.
     ///
     /// # Errors
-    /// When namespaces are not allowed or `ip` is missing: see [`need::has`].
+    /// If namespaces are not allowed, or `ip` is missing.
     pub fn new() -> Result<Self> {
         Self::of(Family::V4)
     }
@@ -78,6 +78,7 @@ impl Net {
     /// # Errors
     /// As [`new`](Self::new); also when the machine has no IPv6.
     pub fn of(family: Family) -> Result<Self> {
+        need::require(if family == Family::V6 { need::Tool::Ipv6 } else { need::Tool::Namespaces })?;
         let bridge = Namespace::new()?;
         bridge.ip("link add br0 type bridge\nlink set br0 up\n")?;
         let subnet = Subnet::lease(family, |subnet| {

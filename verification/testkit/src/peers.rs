@@ -146,7 +146,7 @@ pub(crate) fn curator_jars() -> Vec<PathBuf> {
 /// # Errors
 /// If a jar is missing.
 pub fn java_class_path() -> Result<String> {
-    let zookeeper = need::current_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup")?;
+    let zookeeper = need::require_current_zookeeper()?;
     let jars = zookeeper.into_iter().chain(curator_jars()).map(|jar| jar.display().to_string());
     Ok(jars.chain([interop::class_path()?]).collect::<Vec<_>>().join(":"))
 }

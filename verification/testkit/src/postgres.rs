@@ -106,6 +106,7 @@ impl Postgres {
     /// # Errors
     /// When Postgres is not installed, ends by itself (its log is in the message) or is not ready in time.
     pub async fn start_with(options: PostgresOptions) -> Result<Self> {
+        need::require(need::Tool::Postgres)?;
         let servers = Servers::new("postgres-", &options.hosts, 5432)?;
         give_away(servers.folder())?;
         let mut postgres = Self { servers, primary: 0.into(), synchronous: options.synchronous };
@@ -319,6 +320,7 @@ impl PgBouncer {
     /// # Errors
     /// As [`start`](Self::start).
     pub async fn start_with(postgres: &Postgres, connections: usize, auth_type: &str) -> Result<Self> {
+        need::require(need::Tool::PgBouncer)?;
         let mut servers = Servers::new("pgbouncer-", &[Host::loopback()], 6432)?;
         let (primary, file) = (postgres.address(postgres.primary()), servers.folder().join("pgbouncer.ini"));
         let users = servers.folder().join("users");

@@ -62,11 +62,6 @@ impl RedisOptions {
         self.flags.extend(flags.iter().map(ToString::to_string));
         self
     }
-
-    /// As [`need::has`], for this server.
-    pub fn is_installed(&self) -> bool {
-        need::has(if self.is_valkey { need::Tool::Valkey } else { need::Tool::Redis })
-    }
 }
 
 /// A running server, ended when dropped. Kill, pause and restart it as number 0 of [`ProbedServers`].
@@ -81,6 +76,7 @@ impl Redis {
     /// # Errors
     /// When it is not installed, ends by itself or is not ready in time.
     pub async fn start(options: RedisOptions) -> Result<Self> {
+        need::require(if options.is_valkey { need::Tool::Valkey } else { need::Tool::Redis })?;
         let host = options.host.unwrap_or_else(Host::loopback);
         let mut servers = ProbedServers::new(Servers::new("redis-", slice::from_ref(&host), 6379)?);
         let (name, installed) =

@@ -82,7 +82,7 @@ impl ZkOptions {
         Self::default()
     }
 
-    /// The oldest ZooKeeper that we support: [`Tool::OldestZooKeeper`](crate::need::Tool::OldestZooKeeper).
+    /// Uses the distribution's ZooKeeper, even if [the current release](need::current_zookeeper) is available.
     pub fn oldest(self) -> Self {
         Self { oldest: true, ..self }
     }
@@ -152,18 +152,13 @@ impl ZkOptions {
     }
 
     /// Java's class path for such a server. `home` is the folder with the settings of its log.
-    ///
-    /// # Errors
-    /// When this ZooKeeper is not installed.
-    pub fn class_path(&self, home: &Path) -> Result<String> {
+    pub fn class_path(&self, home: &Path) -> String {
         let mut jars: Vec<PathBuf> = JARS.into_iter().filter_map(need::jar).collect();
         if !self.oldest {
-            let newer =
-                need::current_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup installs it")?;
-            jars.splice(0..0, newer);
+            jars.splice(0..0, need::current_zookeeper().into_iter().flatten());
         }
         jars.push(home.to_owned());
-        Ok(jars.iter().map(|jar| jar.display().to_string()).collect::<Vec<_>>().join(":"))
+        jars.iter().map(|jar| jar.display().to_string()).collect::<Vec<_>>().join(":")
     }
 
     /// The length of a tick.
@@ -216,6 +211,7 @@ impl Zk {
     /// When ZooKeeper or Java is not installed, a server ends by itself (its log is in the message) or is not ready in
     /// time.
     pub async fn start(options: ZkOptions) -> Result<Self> {
+        need::require(need::Tool::ZooKeeper)?;
         let ports = |host: &Arc<Host>| {
             Ok(Ports { secure: host.port(2281)?, quorum: host.port(2888)?, election: host.port(3888)? })
         };
@@ -261,7 +257,7 @@ impl Zk {
         let main = "org.apache.zookeeper.server.quorum.QuorumPeerMain";
         args.extend([
             "-cp".to_owned(),
-            options.class_path(&home)?,
+            options.class_path(&home),
             main.to_owned(),
             config.display().to_string(),
         ]);

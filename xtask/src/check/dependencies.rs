@@ -161,7 +161,13 @@ mod tests {
 
     fn package(name: &str, dependencies: &[&str]) -> Package {
         let dependencies = dependencies.iter().map(|&name| name.to_owned()).collect();
-        Package { name: name.to_owned(), dependencies, features: Vec::new(), tests: Vec::new() }
+        Package {
+            name: name.to_owned(),
+            dependencies,
+            features: Vec::new(),
+            tests: Vec::new(),
+            extended_tests: Vec::new(),
+        }
     }
 
     #[test]

@@ -14,7 +14,10 @@ pub(crate) const SAFETY_BROKEN: &str = "SAFETY BROKEN";
 /// Printed by a test that found a record long after its candidate had gone.
 const LEFT_BEHIND: &str = "LEFT BEHIND";
 
-/// How a message, or an error that it quotes, begins if it is about speed or set-up.
+/// The start of the error that `testkit::need` returns if a server, tool or privilege is missing.
+const MISSING: &str = "missing prerequisite: ";
+
+/// The prefixes of messages, or of errors quoted in them, that indicate a timing or setup failure.
 const KNOWN: &[&str] = &[
     // The tests' own words: a bound on speed or cost, a server that did not start, a fault that missed.
     "TIMING",
@@ -36,13 +39,14 @@ const KNOWN: &[&str] = &[
     "Address already in use",
 ];
 
-/// What a busy machine puts on the left of an `assert_eq!` that expects another kind of error.
+/// The error kinds that a busy machine can cause, as the left value of an `assert_eq!` that expects another kind.
 const KNOWN_LEFT: &[&str] = &["Timeout", "Unavailable"];
 
-/// What stands before a quoted error: the text of `expect` or a context, and the two forms of tokio's `JoinError`.
+/// The separators that precede a quoted error: after the text of `expect` or a context, and in the two formats of
+/// tokio's `JoinError`.
 const QUOTES: &[&str] = &[": ", "), \"", "panicked with message \""];
 
-/// What follows one of these is a printed value or a line of a log, and not the reason of the failure.
+/// The markers of a printed value or a log line. The text after such a marker is not the cause of the failure.
 const DATA: &[&str] = &["{", "[", "INFO ", "WARN ", "ERROR ", "DEBUG "];
 
 /// What a failed test has printed in one try.
@@ -64,7 +68,7 @@ struct Message {
     right: String,
 }
 
-/// What the next line can be.
+/// The parser's state: which part of the output it expects on the next line.
 #[derive(Debug, Default, Clone, Copy)]
 enum Next {
     #[default]
@@ -90,11 +94,18 @@ impl Failure {
         }
     }
 
+    /// Returns the missing prerequisite, if that is the only reason for the failure. The test then counts as skipped.
+    pub(super) fn missing(&self) -> Option<&str> {
+        let all: Option<Vec<&str>> = self.messages.iter().map(Message::missing).collect();
+        all?.first().copied().filter(|_| !self.marked)
+    }
+
     pub(super) fn is_marked(&self) -> bool {
         self.marked
     }
 
-    /// Why the test must not be repeated; `None` if it may be. `stalled` says whether the machine stood still during it.
+    /// Returns why the test must not be retried, or `None` if it may be. `stalled` is whether the machine stalled
+    /// during the test.
     pub(super) fn why_final(&self, stalled: bool) -> Option<String> {
         if self.marked {
             return Some(format!("its output says {SAFETY_BROKEN} or {LEFT_BEHIND}"));
@@ -150,6 +161,10 @@ impl Message {
 
     fn first_line(&self) -> &str {
         self.lines.first().map_or("", String::as_str)
+    }
+
+    fn missing(&self) -> Option<&str> {
+        self.lines.iter().find_map(|line| Some(line.split_once(MISSING)?.1))
     }
 
     fn is_known(&self) -> bool {
@@ -280,6 +295,7 @@ mod tests {
             (include_str!("../../../verification/history/src/checker/report.rs"), &[SAFETY_BROKEN][..]),
             (laws, &[SAFETY_BROKEN, LEFT_BEHIND, "\"TIMING", "\"timed out"]),
             (testkit, &["\"timed out"]),
+            (include_str!("../../../verification/testkit/src/need.rs"), &[MISSING]),
             (errors, &["\"unavailable", "\"timed out"]),
         ] {
             assert_eq!(words.iter().find(|word| !source.contains(**word)), None);

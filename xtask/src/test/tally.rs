@@ -39,9 +39,9 @@ pub(super) struct Tally {
     condemned: Option<String>,
     /// How the command ended, if its failed tests do not explain that.
     crash: Option<String>,
-    /// When the machine last stood still, if it did while the command ran.
+    /// The time since the last stall of the machine, if it stalled while the command ran.
     stall: Option<Stopwatch>,
-    /// The failed tests during which it may have.
+    /// The failed tests during which the machine may have stalled.
     stalled_tests: BTreeSet<String>,
 }
 
@@ -49,7 +49,7 @@ pub(super) struct Tally {
 pub(super) struct Counts {
     pub(super) passed: u64,
     failed: u64,
-    /// For a missing server or tool. libtest counts them as passed.
+    /// The tests whose server or tool is missing. libtest counts them as failed.
     skipped: u64,
 }
 
@@ -81,6 +81,7 @@ impl Tally {
         } else if let Some(counts) = line.strip_prefix("test result: ") {
             self.counts.add(counts);
             self.is_running = false;
+            self.move_skipped_tests();
         } else if let Some(test) = between("test ", OVERDUE) {
             self.overdue.insert(test.to_owned());
         } else if let Some((test, result)) = result(line) {
@@ -92,13 +93,28 @@ impl Tally {
                 let stall = self.stall.filter(|stall| stall.elapsed() < longest);
                 self.stalled_tests.extend(stall.map(|_| test.to_owned()));
             }
-        } else if let Some((_, missing)) = line.split_once("skipped: no ") {
-            *self.missing.entry(missing.to_owned()).or_default() += 1;
         }
         self.outputs.entry(self.current_test.clone()).or_default().push(line.to_owned());
     }
 
-    /// Takes note that the machine has just stood still.
+    /// Counts the tests that failed only for lack of a prerequisite as skipped. libtest cannot skip a running test.
+    fn move_skipped_tests(&mut self) {
+        for test in self.failures.clone() {
+            if let Some(missing) = self.failure(&test).missing() {
+                *self.missing.entry(missing.to_owned()).or_default() += 1;
+                self.failures.retain(|failed| *failed != test);
+                self.counts.failed -= 1;
+                self.counts.skipped += 1;
+            }
+        }
+    }
+
+    /// Returns whether the machine may have stalled during a failed test.
+    pub(super) fn stalled_during(&self, test: &str) -> bool {
+        self.stalled_tests.contains(test)
+    }
+
+    /// Records that the machine has just stalled.
     pub(super) fn note_stall(&mut self) {
         self.stall = Some(Stopwatch::start());
     }
@@ -109,7 +125,8 @@ impl Tally {
 
     /// Takes note that the command has failed, and how.
     pub(super) fn fail(&mut self, how: String) {
-        let is_explained = self.counts.failed > 0 && self.counts.failed == self.failures.len() as u64;
+        let is_explained =
+            self.counts.failed + self.counts.skipped > 0 && self.counts.failed == self.failures.len() as u64;
         self.crash = (!is_explained).then_some(how);
     }
 
@@ -128,8 +145,7 @@ impl Tally {
     }
 
     pub(super) fn counts(&self) -> Counts {
-        let skipped: u64 = self.missing.values().sum();
-        Counts { passed: self.counts.passed.saturating_sub(skipped), skipped, ..self.counts }
+        self.counts
     }
 
     pub(super) fn missing(&self) -> &BTreeMap<String, u64> {
@@ -159,7 +175,7 @@ impl Tally {
         }
         let problem = |test: &String| {
             let repeated = || format!("also when repeated: {}", self.reason(test));
-            let why_final = self.failure(test).why_final(self.stalled_tests.contains(test));
+            let why_final = self.failure(test).why_final(self.stalled_during(test));
             let why_final = (self.condemned.as_ref() == Some(test)).then(repeated).or(why_final);
             Problem {
                 tests: test.clone(),
@@ -213,7 +229,9 @@ impl fmt::Display for Tally {
             write!(f, "crates compiled: {}", self.crates)?;
         }
         if !self.failures.is_empty() {
-            write!(f, ", {} failed", self.failures.len())?;
+            // libtest prints the reasons only after the last test.
+            let outcome = if self.is_running { "failed or skipped" } else { "failed" };
+            write!(f, ", {} {outcome}", self.failures.len())?;
         }
         if !self.missing.is_empty() {
             write!(f, ", {} skipped", self.counts().skipped)?;
@@ -320,17 +338,26 @@ test result: FAILED. 3 passed; 1 failed; 2 ignored; 0 measured; 0 filtered out; 
             false,
         );
         let passed = tally(
-            "skipped: no etcd (apt-get install etcd-server)
-test result: ok. 12 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.53s",
+            "test result: ok. 12 passed; 0 failed; 0 ignored; 0 measured; 0 filtered out; finished in 0.53s",
             true,
         );
         assert_eq!(failed.failures(), ["ports::tests::b"]);
         assert!(!failed.is_success() && passed.is_success());
-        assert_eq!(passed.missing().keys().collect::<Vec<_>>(), ["etcd (apt-get install etcd-server)"]);
         assert_eq!(
             [failed, passed].iter().map(Tally::counts).sum::<Counts>().to_string(),
-            "14 passed, 1 failed, 1 skipped"
+            "15 passed, 1 failed, 0 skipped"
         );
+    }
+
+    #[test]
+    fn a_test_without_its_prerequisite_is_skipped_and_hides_no_failure() {
+        let missing = "missing prerequisite: etcd (install it)";
+        let skipped = failed(&[("a", missing), ("b", missing)]);
+        assert!(skipped.is_success());
+        assert_eq!(skipped.counts().to_string(), "0 passed, 0 failed, 2 skipped");
+        assert_eq!(skipped.missing()["etcd (install it)"], 2);
+        let mixed = failed(&[("a", missing), ("b", &format!("two leaders\nError: {missing}"))]);
+        assert_eq!(mixed.failures(), ["b"]);
     }
 
     #[test]

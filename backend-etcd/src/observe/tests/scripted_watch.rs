@@ -4,7 +4,6 @@ use election_core::backend::Backend;
 use election_core::{LeaderEvent, LeaderEvents};
 use futures::{StreamExt, stream};
 use testkit::etcd::{Etcd, EtcdAdmin};
-use testkit::need::{self, Tool};
 use tokio::task::JoinHandle;
 
 use super::*;
@@ -20,10 +19,7 @@ struct Fixture {
 }
 
 impl Fixture {
-    async fn new() -> Option<Self> {
-        if !need::has(Tool::Etcd) {
-            return None;
-        }
+    async fn new() -> Self {
         let etcd = Etcd::single().await.unwrap();
         let config = format!("etcd://{}?timeout=30s", etcd.endpoints()[0]).parse().unwrap();
         let backend = crate::Etcd::new(config).await.unwrap();
@@ -37,7 +33,7 @@ impl Fixture {
         let mut fixture = Self { admin, watch, events, following, _etcd: etcd };
         // The initial read.
         assert_eq!(fixture.next().await, LeaderEvent::Vacant);
-        Some(fixture)
+        fixture
     }
 
     async fn put(&self, name: &str, value: &[u8]) {
@@ -70,19 +66,19 @@ impl Fixture {
 
 /// Creates a queue of three records. The second value is too large to cache, so it is fetched when the first
 /// record is deleted.
-async fn queue() -> Option<Fixture> {
-    let mut fixture = Fixture::new().await?;
+async fn queue() -> Fixture {
+    let mut fixture = Fixture::new().await;
     fixture.put("a", b"small").await;
     fixture.put("b", &[0; 65_536]).await;
     fixture.put("c", b"small").await;
     fixture.watch.send(WatchEvent::Watching(0)).unwrap();
     assert_eq!(fixture.next_leader().await, "a");
-    Some(fixture)
+    fixture
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_deleted_before_its_value_is_read_is_skipped() {
-    let Some(mut fixture) = queue().await else { return };
+    let mut fixture = queue().await;
     let gone = fixture.delete("a").await;
     fixture.delete("b").await;
     fixture.report_deleted(&["a"], gone);
@@ -91,7 +87,7 @@ async fn a_leader_deleted_before_its_value_is_read_is_skipped() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_key_recreated_before_its_value_is_read_loses_its_position() {
-    let Some(mut fixture) = queue().await else { return };
+    let mut fixture = queue().await;
     let gone = fixture.delete("a").await;
     fixture.delete("b").await;
     fixture.put("b", &[0; 65_536]).await;
@@ -101,7 +97,7 @@ async fn a_key_recreated_before_its_value_is_read_loses_its_position() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_with_six_megabytes_of_keys_is_read() {
-    let Some(mut fixture) = Fixture::new().await else { return };
+    let mut fixture = Fixture::new().await;
     fixture.put("a", b"small").await;
     let rest = "x".repeat(1_000);
     let key = |i| format!("b-{i:04}-");
@@ -118,7 +114,7 @@ async fn a_queue_with_six_megabytes_of_keys_is_read() {
 /// Our values are smaller, but other clients may write values of this size.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_with_values_of_a_megabyte_is_read() {
-    let Some(mut fixture) = Fixture::new().await else { return };
+    let mut fixture = Fixture::new().await;
     for i in 0..20 {
         fixture.put(&format!("c{i:02}"), &[0; 1_000_000]).await;
     }
@@ -128,7 +124,7 @@ async fn a_queue_with_values_of_a_megabyte_is_read() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn all_changes_of_one_revision_are_applied() {
-    let Some(mut fixture) = queue().await else { return };
+    let mut fixture = queue().await;
     let revision = fixture.admin.revision().await.unwrap() + 1;
     fixture.report_deleted(&["a", "b"], revision);
     assert_eq!(fixture.next_leader().await, "c");
@@ -136,7 +132,7 @@ async fn all_changes_of_one_revision_are_applied() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_cluster_that_stays_behind_a_seen_revision_ends_the_observation() {
-    let Some(mut fixture) = Fixture::new().await else { return };
+    let mut fixture = Fixture::new().await;
     fixture.watch.send(WatchEvent::Watching(fixture.admin.revision().await.unwrap() + 1_000)).unwrap();
     assert!(matches!(fixture.next().await, LeaderEvent::Disconnected { .. }));
     let error = tokio::time::timeout(STALE_LIMIT * 3, fixture.following).await.unwrap().unwrap().unwrap_err();
@@ -146,7 +142,7 @@ async fn a_cluster_that_stays_behind_a_seen_revision_ends_the_observation() {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_read_older_than_the_watch_is_not_published() {
-    let Some(mut fixture) = Fixture::new().await else { return };
+    let mut fixture = Fixture::new().await;
     fixture.put("a", b"small").await;
     // The watch starts after the next two changes, so it will not report them.
     fixture.watch.send(WatchEvent::Watching(fixture.admin.revision().await.unwrap() + 2)).unwrap();

@@ -1,3 +1,4 @@
+use election_conformance::assert_safe;
 use futures::FutureExt;
 
 use super::*;
@@ -28,7 +29,10 @@ fn tokens_never_decrease_and_no_event_repeats() {
 async fn an_observer_waits_for_a_state_that_was_read_since_it_began() {
     let (mut feed, mut events) = LeaderFeed::with_observer();
     feed.publish(Some(leader(1))).unwrap();
-    assert!(events.next().now_or_never().is_none(), "it may be older than a claim before the observation");
+    assert_safe!(
+        events.next().now_or_never().is_none(),
+        "it may be older than a claim before the observation"
+    );
     feed.read_requested().await;
     feed.publish_read(feed.begin_read(), Some(leader(2))).unwrap();
     assert_eq!(events.next().await.unwrap().unwrap(), elected(2));

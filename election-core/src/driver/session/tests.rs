@@ -1,6 +1,7 @@
 use std::future::ready;
 use std::sync::Mutex;
 
+use election_conformance::assert_lost;
 use tokio::sync::oneshot;
 use tokio::time::Instant;
 
@@ -196,7 +197,7 @@ async fn close_ends_the_claims_first_and_reports_to_every_caller() {
     let closing = sessions.close();
     tokio::pin!(closing);
     assert!((&mut closing).now_or_never().is_none());
-    assert_eq!(session.0.valid(), Err(Loss::Closed));
+    assert_lost(session.0.valid(), Loss::Closed);
     assert_eq!(closing.await.unwrap_err().kind(), ErrorKind::Unavailable);
     assert_eq!(sessions.close().await.unwrap_err().kind(), ErrorKind::Unavailable);
     let refused = sessions.current(Operation::Campaign).await.map(drop).unwrap_err();

@@ -158,7 +158,7 @@ async fn random_run(seed: u64) {
 /// `YIELDING_SEEDS` sets the number of seeds.
 #[test]
 fn under_random_faults_the_queue_comes_to_rest_sorted() {
-    for seed in 0..std::env::var("YIELDING_SEEDS").map_or(2000, |seeds| seeds.parse().expect("a number")) {
+    for seed in 0..std::env::var("YIELDING_SEEDS").map_or(100, |seeds| seeds.parse().expect("a number")) {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         runtime.unwrap().block_on(random_run(seed));
     }

@@ -1,6 +1,7 @@
 use std::future::pending;
 use std::time::Duration;
 
+use election_conformance::assert_lost;
 use futures::FutureExt;
 use tokio::time::{Instant, sleep, timeout};
 
@@ -133,7 +134,7 @@ async fn a_step_that_blocks_before_the_work_gives_the_next_candidate_its_turn() 
     let (elected, is_elected) = std::sync::mpsc::channel();
     tokio::spawn(async move { elected.send(lead(&service.connect()).await) });
     leadership.under_watchdog(|| drop(is_elected.recv_timeout(TIMEOUT).unwrap()));
-    assert_eq!(leadership.check(), Err(Loss::Stalled));
+    assert_lost(leadership.check(), Loss::Stalled);
 }
 
 #[tokio::test(start_paused = true)]

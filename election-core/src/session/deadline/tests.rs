@@ -1,5 +1,7 @@
 use std::time::Duration;
 
+use election_conformance::assert_lost;
+
 use super::*;
 use crate::clock::ManualClock;
 use crate::session::timing::TimingExt;
@@ -50,14 +52,14 @@ fn a_proof_that_comes_after_the_deadline_revives_nothing() {
     let (clock, session) = session();
     clock.advance(SECOND);
     assert_eq!(session.prove(START + SECOND), Err(Loss::Unproven));
-    assert_eq!(session.valid(), Err(Loss::Unproven));
+    assert_lost(session.valid(), Loss::Unproven);
 }
 
 #[test]
 fn the_first_check_after_a_suspend_ends_the_session() {
     let (clock, session) = session();
     clock.advance(SECOND * 3600);
-    assert_eq!(session.valid(), Err(Loss::Unproven));
+    assert_lost(session.valid(), Loss::Unproven);
 }
 
 #[test]
@@ -65,7 +67,7 @@ fn the_first_loss_is_kept() {
     let (_clock, session) = session();
     session.end(Loss::SessionExpired);
     session.end(Loss::Closed);
-    assert_eq!(session.valid(), Err(Loss::SessionExpired));
+    assert_lost(session.valid(), Loss::SessionExpired);
     assert_eq!(session.prove(START), Err(Loss::SessionExpired));
 }
 

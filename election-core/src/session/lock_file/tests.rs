@@ -84,11 +84,21 @@ async fn a_copied_damaged_or_planted_file_proves_nothing() {
         assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: {damaged:?} was trusted");
     }
     fs::write(&dead, intact).unwrap();
-    // Only root can change the owner of a file.
-    if chown(&dead, Some(65534), None).is_ok() && geteuid().is_root() {
-        assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: another user's file was trusted");
-        chown(&dead, Some(0), None).unwrap();
-    }
+    assert_eq!(host.restart().await, ["12345"]);
+}
+
+#[tokio::test(start_paused = true)]
+#[ignore = "needs root"]
+async fn the_file_of_another_user_proves_nothing() {
+    let host = Host::new();
+    let dead = host.dead_process("12345");
+    let has_new_owner = geteuid().is_root() && chown(&dead, Some(65534), None).is_ok();
+    assert!(
+        has_new_owner,
+        "missing prerequisite: the right to change a file's owner (run the tests as root)"
+    );
+    assert_eq!(host.restart().await, [""; 0], "SAFETY BROKEN: another user's file was trusted");
+    chown(&dead, Some(0), None).unwrap();
     assert_eq!(host.restart().await, ["12345"]);
 }
 

@@ -2,6 +2,7 @@ use std::future::pending;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use election_conformance::{assert_lost, assert_safe};
 use tokio::sync::oneshot;
 use tokio::task::coop::consume_budget;
 use tokio::time::{Instant, sleep, timeout};
@@ -87,7 +88,8 @@ async fn is_dropped_within(bound: Duration, work: impl Future<Output = ()> + Sen
     // Close in the background, because `close` returns only after the safety margin.
     tokio::spawn(async move { coordinator.close().await });
     let error = leading.await.unwrap().unwrap_err();
-    assert_eq!((error.kind(), leadership.check()), (ErrorKind::Closed, Err(Loss::Closed)));
+    assert_eq!(error.kind(), ErrorKind::Closed);
+    assert_lost(leadership.check(), Loss::Closed);
     assert!(closed.elapsed() < bound, "it kept running for {:?}", closed.elapsed());
 }
 
@@ -190,16 +192,16 @@ async fn a_request_that_acts_as_the_leader_ends_before_the_next_one_leads() {
     };
     let worker = first.worker("e").candidate(candidate("a")).stop_on(sleep(SECOND)).spawn(work).unwrap();
     let status = worker.status();
-    assert!(!status.is_leader());
+    assert_safe!(!status.is_leader());
     let request = async {
         sleep(Duration::from_millis(500)).await;
         let leadership = status.leadership().expect("it leads");
         sleep(Duration::from_secs(2)).await;
-        assert!(leadership.check().is_err() && status.leadership().is_none(), "it shuts down");
+        assert_safe!(leadership.check().is_err() && status.leadership().is_none(), "it shuts down");
         assert_eq!(
             waits.leader().await.unwrap().unwrap().id,
             "a",
-            "it has resigned in the middle of a request"
+            "SAFETY BROKEN: it has resigned in the middle of a request"
         );
     };
     let (ended, ()) = tokio::join!(worker.join(), request);
@@ -294,9 +296,12 @@ async fn the_value_can_be_changed_during_a_shutdown() {
 
 /// Panics unless the guard's checks fail, and `successor` is elected only once the guard is dropped.
 async fn hands_over_after(guard: LeadershipGuard, successor: &dyn Elector) {
-    assert_eq!(guard.check(), Err(Loss::Stopped(StopReason::Ended)));
+    assert_lost(guard.check(), Loss::Stopped(StopReason::Ended));
     let mut campaign = successor.campaign(candidate("b"));
-    assert!(timeout(SECOND * 60, &mut campaign).await.is_err(), "it has resigned in the middle of a request");
+    assert_safe!(
+        timeout(SECOND * 60, &mut campaign).await.is_err(),
+        "SAFETY BROKEN: it has resigned in the middle of a request"
+    );
     drop(guard);
     drop(timeout(SECOND / 100, campaign).await.unwrap().unwrap());
 }
@@ -309,7 +314,7 @@ async fn a_dropped_worker_resigns_after_its_guards() {
     sleep(SECOND).await;
     let guard = status.leadership().expect("it leads");
     drop(worker);
-    assert!(!status.is_leader());
+    assert_safe!(!status.is_leader());
     hands_over_after(guard, &*second.elector("e").unwrap()).await;
 }
 
@@ -395,7 +400,7 @@ async fn closing_stops_the_guards_of_lead_and_waits_for_them() {
         assert!(matches!(guard.cancelled().await, Loss::Stopped(_)));
         let successor = second.elector("e").unwrap();
         let mut campaign = successor.campaign(candidate("b"));
-        assert!(
+        assert_safe!(
             timeout(SECOND * 60, &mut campaign).await.is_err(),
             "it has closed in the middle of a request"
         );

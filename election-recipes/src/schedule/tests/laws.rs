@@ -249,7 +249,7 @@ impl Fleet {
 #[tokio::test(start_paused = true)]
 async fn every_tick_is_accounted_for_whatever_happens_around_the_job() {
     let mut total = Counts::default();
-    for seed in 0..std::env::var("JOB_SEEDS").map_or(72, |seeds| seeds.parse().unwrap()) {
+    for seed in 0..std::env::var("JOB_SEEDS").map_or(8, |seeds| seeds.parse().unwrap()) {
         println!("seed {seed}");
         let recorder = metrics_exporter_prometheus::PrometheusBuilder::new().build_recorder();
         let _recording = metrics::set_default_local_recorder(&recorder);

@@ -1,5 +1,6 @@
 use std::task::Poll;
 
+use election_conformance::assert_lost;
 use election_core::memory;
 use election_core::recipe::LeadershipExt;
 
@@ -208,7 +209,8 @@ async fn at_its_timeout_work_is_told_to_stop_and_later_dropped() {
     let world = World::new();
     let job = world.job(MINUTELY).timeout(secs(5)).grace(secs(7));
     let _host = world.start(job.backoff(Backoff::new(Duration::ZERO, Duration::ZERO)), async |run| {
-        assert_eq!((run.cancelled().await, run.check()), (TIMED_OUT, Err(TIMED_OUT)));
+        assert_eq!(run.cancelled().await, TIMED_OUT);
+        assert_lost(run.check(), TIMED_OUT);
         match run.attempt() {
             1 => {}
             2 => pending().await,

@@ -1,6 +1,7 @@
 //! Tests of whether a tick counts as finished when a shutdown, a transfer or an outage occurs during the
 //! tick.
 
+use election_conformance::assert_safe;
 use election_core::{StopReason, memory};
 
 use super::*;
@@ -67,9 +68,10 @@ async fn a_look_at_the_leadership_by_another_task_repeats_no_tick() {
         assert!(status.is_leader() && guard.check().is_ok(), "the tick may need its guards during the drain");
         // The drain time is over, and the work still runs.
         world.until(75).await;
-        assert!(!status.is_leader() && status.leadership().is_none());
+        assert_safe!(!status.is_leader() && status.leadership().is_none());
         assert_eq!(guard.cancelled().await, Loss::Stopped(StopReason::Shutdown));
-        assert!(guard.check().is_err() && guard.ignoring_stop().check().is_ok());
+        assert_safe!(guard.check().is_err());
+        assert!(guard.ignoring_stop().check().is_ok());
         drop(guard);
     };
     tokio::join!(first.stop(), probe);
@@ -88,7 +90,7 @@ async fn a_task_that_an_attempt_has_left_behind_is_stopped_and_repeats_no_later_
                 left.send(leadership.cancelled().await).unwrap();
                 loop {
                     sleep(secs(1)).await;
-                    assert!(leadership.check().is_err());
+                    assert_safe!(leadership.check().is_err());
                 }
             });
         }

@@ -193,6 +193,7 @@ async fn a_broken_newcomer_is_tried_ever_more_rarely_with_one_shard() {
 
 /// The 36 seeds cover every combination of the variants. Each runs for 65 minutes, so that the quarantine expires once.
 #[test]
+#[ignore = "extended: exceeds CI's time budget"]
 fn a_broken_member_that_keeps_restarting_leaves_shards_idle_less_than_3_percent_of_the_time() {
     for_seeds(36, async |seed| {
         let mut world = World::balanced(seed, [3, 48][seed as usize % 2], 2).await;

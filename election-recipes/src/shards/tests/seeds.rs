@@ -11,8 +11,13 @@ use tokio::time::sleep;
 
 use super::world::{MOMENT, SETTLING, TTL, WATCHDOG, World};
 
-pub(super) fn for_seeds(default: u64, test: impl AsyncFn(u64)) {
-    let seeds = std::env::var("SHARD_SEEDS").map_or(default, |seeds| seeds.parse().expect("a number"));
+/// Runs `test` with 26 seeds. `SHARD_SEEDS` sets another number, and `SHARD_SEEDS=many` selects `many`.
+pub(super) fn for_seeds(many: u64, test: impl AsyncFn(u64)) {
+    let seeds = match std::env::var("SHARD_SEEDS").as_deref() {
+        Ok("many") => many,
+        Ok(number) => number.parse().expect("a number"),
+        Err(_) => 26,
+    };
     let fails = |&seed: &u64| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_time().start_paused(true).build();
         let run = std::panic::AssertUnwindSafe(|| runtime.unwrap().block_on(test(seed)));

@@ -3,9 +3,10 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use election_conformance::assert_safe;
 use examples::process::{Fault, Process, free_addresses};
 use rustix::process::Signal;
-use testkit::{Backend, READY_WITHIN, etcd::Etcd, until, within, zk::Zk};
+use testkit::{READY_WITHIN, until, within};
 
 use super::Reader;
 
@@ -44,7 +45,7 @@ async fn run_examples(commands: &[usize], server: Option<(&str, &str)>) -> Resul
     crate::end(process, Signal::INT).await;
     let lines = reader.lines(reader.output()?.len() + 1).await?;
     let tokens = lines.iter().map(|line| line.rsplit(' ').next()?.parse::<u64>().ok());
-    ensure!(tokens.is_sorted(), "two workers led at once: {lines:?}");
+    assert_safe!(tokens.is_sorted(), "two workers led at once: {lines:?}");
     Ok(())
 }
 
@@ -54,17 +55,18 @@ async fn the_first_examples_run_without_arguments_and_on_raft() -> Result<()> {
     run_examples(&[3, 4, 5], None).await
 }
 
+#[cfg(feature = "etcd")]
 #[tokio::test]
-async fn the_first_examples_run_on_etcd_and_zookeeper() -> Result<()> {
-    if cfg!(feature = "etcd") && Backend::Etcd.is_installed() {
-        let etcd = Etcd::single().await?;
-        run_examples(&[1, 1], Some(("127.0.0.1:2379", etcd.endpoints()[0].as_str()))).await?;
-    }
-    if cfg!(feature = "zk") && Backend::Zk.is_installed() {
-        let zk = Zk::single().await?;
-        run_examples(&[2, 2], Some(("127.0.0.1:2181", zk.endpoints()[0].as_str()))).await?;
-    }
-    Ok(())
+async fn the_first_example_runs_on_etcd() -> Result<()> {
+    let etcd = testkit::etcd::Etcd::single().await?;
+    run_examples(&[1, 1], Some(("127.0.0.1:2379", etcd.endpoints()[0].as_str()))).await
+}
+
+#[cfg(feature = "zk")]
+#[tokio::test]
+async fn the_first_example_runs_on_zookeeper() -> Result<()> {
+    let zk = testkit::zk::Zk::single().await?;
+    run_examples(&[2, 2], Some(("127.0.0.1:2181", zk.endpoints()[0].as_str()))).await
 }
 
 /// The last member is the Raft leader, whose requests to the other members are pending when it stops.

@@ -3,7 +3,6 @@
 use anyhow::{Context, Result};
 use rustix::process::Signal;
 use testkit::etcd::Etcd;
-use testkit::need::{self, Tool};
 use testkit::postgres::Postgres;
 use testkit::{READY_WITHIN, until};
 use tokio::process::Child;
@@ -17,7 +16,7 @@ const OLD: usize = 0;
 const BOTH: usize = 1;
 const NEW: usize = 2;
 
-async fn page() -> Result<Option<(Reader, Postgres)>> {
+async fn page() -> Result<(Reader, Postgres)> {
     on_postgres("changing-backends.md", env!("CARGO_BIN_EXE_changing_backends")).await
 }
 
@@ -33,10 +32,7 @@ async fn works(postgres: &Postgres, process: &Child) -> Result<String> {
 
 #[tokio::test]
 async fn a_move_to_another_backend_and_back_never_has_two_leaders() -> Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
-    let Some((mut reader, postgres)) = page().await? else { return Ok(()) };
+    let (mut reader, postgres) = page().await?;
     let etcd = Etcd::single().await?;
     let url = format!("etcd://{}", etcd.endpoints().join(","));
     reader.replace("etcd://localhost:2379", &url);
@@ -88,7 +84,7 @@ async fn a_move_to_another_backend_and_back_never_has_two_leaders() -> Result<()
 
 #[tokio::test]
 async fn a_release_that_cannot_reach_the_new_backend_lets_the_old_one_lead() -> Result<()> {
-    let Some((mut reader, postgres)) = page().await? else { return Ok(()) };
+    let (mut reader, postgres) = page().await?;
     reader.lease("localhost:2379")?;
     let _both = reader.start(BOTH)?;
     candidates(&postgres, 1).await?;

@@ -2,7 +2,6 @@
 
 use anyhow::{Context, Result};
 use rustix::process::Signal;
-use testkit::need::{self, Tool};
 use testkit::postgres::Postgres;
 use testkit::{READY_WITHIN, until, within};
 use tokio::process::Child;
@@ -10,15 +9,12 @@ use tokio::process::Child;
 use super::Reader;
 use crate::end;
 
-/// Starts a server and puts its address into the page. Returns `None` if the test is to be skipped.
-pub(super) async fn on_postgres(page: &str, program: &'static str) -> Result<Option<(Reader, Postgres)>> {
-    if !need::has(Tool::Postgres) {
-        return Ok(None);
-    }
+/// Starts a server and puts its address into the page.
+pub(super) async fn on_postgres(page: &str, program: &'static str) -> Result<(Reader, Postgres)> {
     let postgres = Postgres::start().await?;
     let mut reader = Reader::of(page, program)?;
     reader.replace("postgres://postgres:secret@localhost/postgres", &postgres.url());
-    Ok(Some((reader, postgres)))
+    Ok((reader, postgres))
 }
 
 /// Waits until a query returns true.
@@ -54,9 +50,7 @@ async fn all_succeed(processes: Vec<Child>) -> Result<()> {
 #[cfg(feature = "sqlx")]
 #[tokio::test]
 async fn the_service_hands_over_its_task_and_leaves_nothing() -> Result<()> {
-    let Some((mut reader, postgres)) = on_postgres("service.md", env!("CARGO_BIN_EXE_service")).await? else {
-        return Ok(());
-    };
+    let (mut reader, postgres) = on_postgres("service.md", env!("CARGO_BIN_EXE_service")).await?;
     reader.lease("127.0.0.1:8081")?;
     reader.lease("127.0.0.1:8082")?;
     let mut leader = reader.start(0)?;
@@ -72,9 +66,7 @@ async fn the_service_hands_over_its_task_and_leaves_nothing() -> Result<()> {
 
 #[tokio::test]
 async fn the_leader_on_postgres_writes_under_its_fence_and_hands_over() -> Result<()> {
-    let Some((reader, postgres)) = on_postgres("postgres.md", env!("CARGO_BIN_EXE_invoices")).await? else {
-        return Ok(());
-    };
+    let (reader, postgres) = on_postgres("postgres.md", env!("CARGO_BIN_EXE_invoices")).await?;
     let (lines, _leader) = hand_over(&reader, &postgres).await?;
     for (number, line) in (1..).zip(lines) {
         assert_eq!(line, format!("wrote invoice {number}"));
@@ -99,7 +91,7 @@ async fn the_leader_on_postgres_writes_under_its_fence_and_hands_over() -> Resul
 #[tokio::test]
 async fn the_scheduled_job_goes_on_with_the_next_tick_in_another_process() -> Result<()> {
     let program = env!("CARGO_BIN_EXE_scheduler");
-    let Some((mut reader, postgres)) = on_postgres("scheduled-job.md", program).await? else { return Ok(()) };
+    let (mut reader, postgres) = on_postgres("scheduled-job.md", program).await?;
     let schedules = reader.page.lines().filter_map(|line| line.strip_prefix("| `")?.split_once('`'));
     for (schedule, _) in schedules {
         schedule.parse::<election::schedule::Schedule>()?;
@@ -114,7 +106,7 @@ async fn the_scheduled_job_goes_on_with_the_next_tick_in_another_process() -> Re
 #[tokio::test]
 async fn the_synchronous_worker_finishes_its_file_before_the_next_one_starts() -> Result<()> {
     let program = env!("CARGO_BIN_EXE_synchronous");
-    let Some((reader, postgres)) = on_postgres("synchronous.md", program).await? else { return Ok(()) };
+    let (reader, postgres) = on_postgres("synchronous.md", program).await?;
     let mut leader = reader.start(0)?;
     let first = reader.lines(1).await?.remove(0);
     let _standby = reader.start(0)?;
@@ -131,7 +123,7 @@ async fn the_synchronous_worker_finishes_its_file_before_the_next_one_starts() -
 #[tokio::test]
 async fn of_four_processes_that_start_together_one_migrates() -> Result<()> {
     let program = env!("CARGO_BIN_EXE_migration");
-    let Some((reader, _postgres)) = on_postgres("migration-lock.md", program).await? else { return Ok(()) };
+    let (reader, _postgres) = on_postgres("migration-lock.md", program).await?;
     all_succeed((0..4).map(|_| reader.start(0)).collect::<Result<_>>()?).await?;
     let lines = reader.output()?;
     assert_eq!(lines[..2], ["applying migration 1", "applying migration 2"]);
@@ -142,7 +134,7 @@ async fn of_four_processes_that_start_together_one_migrates() -> Result<()> {
 #[tokio::test]
 async fn of_five_exports_at_most_three_run_at_a_time() -> Result<()> {
     let program = env!("CARGO_BIN_EXE_at_most_three");
-    let Some((reader, _postgres)) = on_postgres("at-most-three.md", program).await? else { return Ok(()) };
+    let (reader, _postgres) = on_postgres("at-most-three.md", program).await?;
     let words = reader.arguments("$ for i in 1 2 3 4 5; do target/debug/demo ", 0)?;
     let start = |_| Ok(reader.command(&words[..1])?.spawn()?);
     all_succeed((0..5).map(start).collect::<Result<_>>()?).await?;
@@ -163,9 +155,7 @@ async fn of_five_exports_at_most_three_run_at_a_time() -> Result<()> {
 #[cfg(feature = "web")]
 #[tokio::test]
 async fn a_request_is_forwarded_to_the_leader_until_that_stops() -> Result<()> {
-    let Some((mut reader, postgres)) = on_postgres("routing.md", env!("CARGO_BIN_EXE_web")).await? else {
-        return Ok(());
-    };
+    let (mut reader, postgres) = on_postgres("routing.md", env!("CARGO_BIN_EXE_web")).await?;
     let (first, second) = (reader.lease("127.0.0.1:8081")?, reader.lease("127.0.0.1:8082")?);
     let url = reader.arguments("$ curl -X POST ", 0)?[0];
     let client = reqwest::Client::builder().no_proxy().build()?;

@@ -8,7 +8,7 @@ use clap::Parser;
 use history::checker::Verdict;
 use testkit::{
     chaos::{self, Args, Length, Outcome, Progress},
-    cluster::{Programs, Settings, is_possible},
+    cluster::{Programs, Settings},
     faults::{KINDS, Kind},
 };
 
@@ -52,7 +52,6 @@ async fn main() -> ExitCode {
 }
 
 async fn run(args: &Args, kinds: &[&'static Kind], length: Length, progress: &Progress) -> Result<Outcome> {
-    ensure!(is_possible(args.backend), "a prerequisite is missing: see the message above");
     let folder = args.folder();
     fs::create_dir_all(&folder).with_context(|| format!("cannot create {}", folder.display()))?;
     ensure!(fs::read_dir(&folder)?.next().is_none(), "{} is not empty: give a new one", folder.display());

@@ -106,7 +106,6 @@ impl Args {
         let named = |name: &String| {
             let kind = faults::find(name)?;
             ensure!(kind.applies_to(self.backend), "the fault {name} makes no sense on {}", self.backend);
-            ensure!(kind.is_possible(), "the fault {name} needs libfaketime: cargo xtask setup");
             Ok(kind)
         };
         self.faults.iter().map(named).collect()

@@ -290,7 +290,7 @@ impl Library {
                 output.lines().next().unwrap_or_default().to_owned()
             }
             Backend::Zk => {
-                let [_, jar] = need::current_zookeeper().context("no ZooKeeper 3.9: cargo xtask setup")?;
+                let [_, jar] = need::require_current_zookeeper()?;
                 versioned(&jar)?
             }
             Backend::Kubernetes => {

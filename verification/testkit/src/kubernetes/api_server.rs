@@ -145,6 +145,7 @@ impl Kubernetes {
     /// # Errors
     /// When kube-apiserver is not installed, ends by itself (its log is in the message) or is not ready in time.
     pub async fn start(options: KubernetesOptions) -> Result<Self> {
+        need::require(need::Tool::Kubernetes)?;
         let mut kubernetes = Self {
             servers: Servers::new("kubernetes-", &options.hosts, 6443)?,
             etcd: Etcd::start(options.etcd.clone()).await?,

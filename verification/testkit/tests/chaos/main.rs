@@ -7,7 +7,7 @@ mod support;
 
 use testkit::{
     Backend, WorkDir,
-    cluster::{Settings, is_possible},
+    cluster::Settings,
     need::{self, Tool},
     net::Family,
 };
@@ -205,13 +205,12 @@ async fn jobs_and_shards_run_once(backend: Backend) -> anyhow::Result<()> {
         "restart-worker",
     ];
     let adapt = |settings: Settings| settings.with_jobs().with_shards();
-    if let Some(outcome) = support::run(backend, &faults, 1, None, adapt).await? {
-        let counts = &outcome.report.counts;
-        assert!(
-            counts.ticks > 20 && counts.shard_owners > 14 && counts.shard_units > 50,
-            "not exercised: {counts:?}"
-        );
-    }
+    let outcome = support::run(backend, &faults, 1, None, adapt).await?;
+    let counts = &outcome.report.counts;
+    assert!(
+        counts.ticks > 20 && counts.shard_owners > 14 && counts.shard_units > 50,
+        "not exercised: {counts:?}"
+    );
     Ok(())
 }
 
@@ -253,15 +252,12 @@ async fn jobs_run_once_on_paxos() -> anyhow::Result<()> {
 /// Pauses the leader, rejects its packets with a firewall and restarts a server, all at once and over IPv6. Then checks
 /// that every mutation of that run's history is detected.
 async fn three_faults_at_once(backend: Backend) -> anyhow::Result<()> {
-    if !need::has(Tool::Ipv6) {
-        return Ok(());
-    }
+    need::require(Tool::Ipv6)?;
     let faults = ["pause-leader", "prohibit", "kill-server"];
     let ipv6 = |settings| Settings { family: Family::V6, ..settings };
-    if let Some(outcome) = support::run(backend, &faults, 1, Some(3), ipv6).await? {
-        history_mutations::all_are_found(&outcome.history, &outcome.metadata);
-        history_mutations::a_short_pause_is_rejected(&outcome.history, &outcome.metadata);
-    }
+    let outcome = support::run(backend, &faults, 1, Some(3), ipv6).await?;
+    history_mutations::all_are_found(&outcome.history, &outcome.metadata);
+    history_mutations::a_short_pause_is_rejected(&outcome.history, &outcome.metadata);
     Ok(())
 }
 
@@ -294,9 +290,6 @@ fn runner(arguments: &[&str]) -> Command {
 
 #[tokio::test]
 async fn the_runner_prints_its_seed_the_faults_and_the_worst_margin() -> anyhow::Result<()> {
-    if !is_possible(Backend::Raft) {
-        return Ok(());
-    }
     let _turn = support::turn().await?;
     let folder = WorkDir::new("chaos-")?;
     let arguments =

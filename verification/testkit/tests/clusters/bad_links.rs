@@ -7,7 +7,6 @@ use anyhow::{Context, Result};
 use election_core::{Candidate, Coordinator, Leadership};
 use futures::future::{try_join, try_join_all};
 use testkit::{
-    Backend,
     etcd::Etcd,
     kubernetes::{Kubernetes, KubernetesOptions, KubernetesService},
     postgres::Postgres,
@@ -73,7 +72,10 @@ async fn leads_and_hands_over(service: &dyn Service, round_trip: Duration) -> Re
         Ok(leadership.resign().await?)
     };
     let ((), successor) = try_join(lead, second.win()).await?;
-    anyhow::ensure!(successor.load_checkpoint().await?.value == "saved");
+    anyhow::ensure!(
+        successor.load_checkpoint().await?.value == "saved",
+        "SAFETY BROKEN: an acknowledged save was lost"
+    );
     Ok(())
 }
 
@@ -117,33 +119,20 @@ const TTL: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_bad_link_leaves_an_election_without_a_leader_on_etcd() -> Result<()> {
-    if Backend::Etcd.is_installed() {
-        check(EtcdService::over(Etcd::single().await?, TTL)).await?;
-    }
-    Ok(())
+    check(EtcdService::over(Etcd::single().await?, TTL)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_bad_link_leaves_an_election_without_a_leader_on_zookeeper() -> Result<()> {
-    if Backend::Zk.is_installed() {
-        check(ZkService::over(Zk::single().await?, TTL)).await?;
-    }
-    Ok(())
+    check(ZkService::over(Zk::single().await?, TTL)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_bad_link_leaves_an_election_without_a_leader_on_postgres() -> Result<()> {
-    if Backend::Postgres.is_installed() {
-        check(PostgresService::over(Postgres::start().await?, TTL)).await?;
-    }
-    Ok(())
+    check(PostgresService::over(Postgres::start().await?, TTL)).await
 }
 
 #[tokio::test(flavor = "multi_thread")]
 async fn no_bad_link_leaves_an_election_without_a_leader_on_kubernetes() -> Result<()> {
-    if Backend::Kubernetes.is_installed() {
-        check(KubernetesService::over(Kubernetes::start(KubernetesOptions::new()).await?, TTL).await?)
-            .await?;
-    }
-    Ok(())
+    check(KubernetesService::over(Kubernetes::start(KubernetesOptions::new()).await?, TTL).await?).await
 }

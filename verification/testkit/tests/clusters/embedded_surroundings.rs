@@ -43,11 +43,9 @@ async fn connect(url: &str) -> Result<Coordinator> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn clients_lead_although_the_port_of_the_groups_leader_is_blocked() -> Result<()> {
-    if need::has(Tool::Namespaces) {
-        // Paxos's followers replace the proposer anyway if they lose their connections within one heartbeat.
-        let paxos = paxos().profile("fast");
-        tokio::try_join!(block_the_leaders_port(raft()), block_the_leaders_port(paxos))?;
-    }
+    // Paxos's followers replace the proposer anyway if they lose their connections within one heartbeat.
+    let paxos = paxos().profile("fast");
+    tokio::try_join!(block_the_leaders_port(raft()), block_the_leaders_port(paxos))?;
     Ok(())
 }
 
@@ -67,9 +65,7 @@ async fn block_the_leaders_port(options: RaftOptions) -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_groups_leader_stays_if_its_followers_cannot_open_connections() -> Result<()> {
-    if need::has(Tool::Namespaces) {
-        tokio::try_join!(block_the_followers_connections(raft()), block_the_followers_connections(paxos()))?;
-    }
+    tokio::try_join!(block_the_followers_connections(raft()), block_the_followers_connections(paxos()))?;
     Ok(())
 }
 
@@ -139,9 +135,8 @@ impl Drop for BusyPod {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_defaults_keep_one_leadership_through_stalls_and_under_a_cpu_limit() -> Result<()> {
-    if need::has(Tool::CpuCgroup) {
-        tokio::try_join!(limit_the_members(raft()), limit_the_members(paxos()))?;
-    }
+    need::require(Tool::CpuCgroup)?;
+    tokio::try_join!(limit_the_members(raft()), limit_the_members(paxos()))?;
     Ok(())
 }
 

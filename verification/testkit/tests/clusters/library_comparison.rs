@@ -11,9 +11,8 @@ use testkit::{
 /// Curator's latch rechecks its record only when its connection state changes.
 #[test]
 fn the_table_shows_which_library_misses_a_deleted_record() -> Result<()> {
-    if !need::has(Tool::Curator) || !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
+    need::require(Tool::Curator)?;
+    need::require(Tool::Namespaces)?;
     let folder = WorkDir::new("faults-")?;
     let mut command = Command::new(env!("CARGO_BIN_EXE_testkit-faults"));
     command.args([

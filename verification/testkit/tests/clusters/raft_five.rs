@@ -16,11 +16,11 @@ const PROGRAM: &str = env!("CARGO_BIN_EXE_testkit-raft-node");
 /// Far above every bound; the laws test the timing.
 const PATIENCE: Duration = Duration::from_secs(20);
 
-async fn group(needs: Needs) -> Option<impl Fixture> {
+async fn group(needs: Needs) -> impl Fixture {
     raft::clients(5, needs, PROGRAM).await
 }
 
-conformance_tests! { @themes (|needs, law| election_conformance::run(needs, group(needs), law))
+conformance_tests! { @topics [] (|needs, law| election_conformance::run(needs, group(needs), law))
     // With long sessions: the queue keeps its order only if no session expires.
     campaign Alone {
         candidates_lead_in_the_order_of_arrival

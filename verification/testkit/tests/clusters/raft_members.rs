@@ -4,11 +4,11 @@
 use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::{Backend, conformance::raft::Members};
 
-async fn members(_needs: Needs) -> Option<impl Fixture> {
-    Some(Members::form(Backend::Raft).await.expect("a group"))
+async fn members(_needs: Needs) -> impl Fixture {
+    Members::form(Backend::Raft).await.expect("a group")
 }
 
-conformance_tests! { @themes (|needs, law| election_conformance::run(needs, members(needs), law))
+conformance_tests! { @topics [] (|needs, law| election_conformance::run(needs, members(needs), law))
     campaign Shared {
         a_sole_candidate_is_elected
         a_leadership_outlives_many_ttls

@@ -4,10 +4,9 @@
 use election_conformance::{Fixture, Needs, restart};
 use testkit::conformance::{etcd, postgres, raft, zk};
 
-async fn restart_beside<F: Fixture>(start: impl AsyncFn(Needs) -> Option<F>) {
-    if let (Some(own), Some(other)) = tokio::join!(start(Needs::Own), start(Needs::Shared)) {
-        restart::with_a_bystander_in(&own, &other).await;
-    }
+async fn restart_beside<F: Fixture>(start: impl AsyncFn(Needs) -> F) {
+    let (own, other) = tokio::join!(start(Needs::Own), start(Needs::Shared));
+    restart::with_a_bystander_in(&own, &other).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -3,6 +3,7 @@
 #![forbid(unsafe_code)]
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 
+mod boot_clock;
 mod etcd;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;

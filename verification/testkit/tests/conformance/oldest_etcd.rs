@@ -3,4 +3,7 @@
 use election_conformance::conformance_tests;
 use testkit::conformance::etcd;
 
-conformance_tests!(etcd::oldest);
+conformance_tests!(
+    etcd::oldest,
+    ignore = "extended: repeats the conformance tests on another server version"
+);

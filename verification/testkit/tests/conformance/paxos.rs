@@ -3,7 +3,7 @@
 use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::conformance::raft;
 
-async fn group(needs: Needs) -> Option<impl Fixture> {
+async fn group(needs: Needs) -> impl Fixture {
     raft::paxos_clients(needs, env!("CARGO_BIN_EXE_testkit-paxos-node")).await
 }
 

@@ -6,7 +6,7 @@
 use election_conformance::{Fixture, Needs, conformance_tests};
 use testkit::conformance::raft;
 
-async fn group(needs: Needs) -> Option<impl Fixture> {
+async fn group(needs: Needs) -> impl Fixture {
     raft::clients(raft::members(), needs, env!("CARGO_BIN_EXE_testkit-raft-node")).await
 }
 

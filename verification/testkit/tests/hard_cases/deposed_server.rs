@@ -18,7 +18,6 @@ use election_core::{Candidate, Coordinator, Leadership};
 use testkit::{
     Node, READY_WITHIN,
     etcd::{Etcd, EtcdOptions},
-    need::{self, Tool},
     net::{Host, Net, NetworkFault, Packets, Rule},
     service::{EtcdService, Service, ZkService},
     until,
@@ -33,7 +32,7 @@ const SLOW_SERVER: usize = 2;
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_of_etcd_that_was_frozen_and_cut_off_proves_nothing() -> Result<()> {
-    let Some((_net, hosts)) = hosts(Tool::Etcd)? else { return Ok(()) };
+    let (_net, hosts) = hosts()?;
     let etcd = Etcd::start(EtcdOptions::new().on(hosts.clone())).await?;
     let service = EtcdService::over(etcd, Duration::from_secs(3));
     for trial in 0..super::trials()? {
@@ -57,7 +56,7 @@ async fn a_leader_of_etcd_that_was_frozen_and_cut_off_proves_nothing() -> Result
 /// 8 s at the earliest, and 10 s on average.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_of_etcd_that_was_cut_off_proves_nothing() -> Result<()> {
-    let Some((_net, hosts)) = hosts(Tool::Etcd)? else { return Ok(()) };
+    let (_net, hosts) = hosts()?;
     let options = EtcdOptions::new().on(hosts.clone());
     let options = options.timing(Duration::from_millis(50), Duration::from_millis(500));
     let etcd = Etcd::start(options.flag_of(SLOW_SERVER, "--election-timeout=4000")).await?;
@@ -69,20 +68,17 @@ async fn a_leader_of_etcd_that_was_cut_off_proves_nothing() -> Result<()> {
 /// answers pings for 6 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_of_zookeeper_that_was_cut_off_proves_nothing() -> Result<()> {
-    let Some((_net, hosts)) = hosts(Tool::ZooKeeper)? else { return Ok(()) };
+    let (_net, hosts) = hosts()?;
     let options = ZkOptions::new().on(hosts.clone()).tick(Duration::from_millis(100)).limits(100, 10);
     let zk = Zk::start(options.line_of(SLOW_SERVER, "syncLimit=60")).await?;
     cut_off(&ZkService::over(zk, Duration::from_secs(2)), &hosts).await
 }
 
-/// A network with three server hosts; `None` if a prerequisite is missing.
-fn hosts(servers: Tool) -> Result<Option<(Net, Vec<Arc<Host>>)>> {
-    if !need::has(servers) || !need::has(Tool::Namespaces) {
-        return Ok(None);
-    }
+/// A network with three server hosts.
+fn hosts() -> Result<(Net, Vec<Arc<Host>>)> {
     let net = Net::new()?;
     let hosts = net.hosts("server", 3)?;
-    Ok(Some((net, hosts)))
+    Ok((net, hosts))
 }
 
 async fn cut_off(service: &dyn Service, hosts: &[Arc<Host>]) -> Result<()> {

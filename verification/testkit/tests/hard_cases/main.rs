@@ -16,7 +16,7 @@ mod support;
 use std::env;
 
 use anyhow::{Context, Result};
-use testkit::{Backend, cluster::Settings, faults};
+use testkit::{Backend, cluster::Settings};
 
 /// The default number of trials.
 const TRIALS: usize = 1;
@@ -32,16 +32,7 @@ async fn a_raft_voter_restarted_within_the_vote_lease() -> Result<()> {
 }
 
 async fn hard(backend: Backend, faults: &[&str], adapt: fn(Settings) -> Settings) -> Result<()> {
-    if faults.iter().any(|name| faults::find(name).is_ok_and(|kind| !kind.applies_to(backend))) {
-        println!("{faults:?} makes no sense on {backend}");
-        return Ok(());
-    }
     support::run(backend, faults, trials()?, None, adapt).await.map(drop)
-}
-
-/// PostgreSQL's standbys do not replace a paused primary. It goes on as if it still led after one of them is promoted.
-fn on_postgres(fault: &str) -> &str {
-    if fault == "pause-server-leader" { "failover" } else { fault }
 }
 
 /// Leaders never resign, so that the fault cannot miss them.
@@ -49,7 +40,8 @@ fn steadfast(settings: Settings) -> Settings {
     Settings { steadfast: true, ..settings }
 }
 
-/// Leaders only renew. A save that fails would move them to another server, and so hide a renewal that proves nothing.
+/// Leaders send only renewals. A failed checkpoint save would make a leader switch to another server, so the
+/// test would not notice a leader that trusts renewals from a partitioned server.
 fn quiet(settings: Settings) -> Settings {
     Settings { quiet: true, ..steadfast(settings) }
 }
@@ -59,51 +51,38 @@ fn in_turn(settings: Settings) -> Settings {
     settings
 }
 
+/// Generates a module for each scenario, with one test for each backend to which the scenario applies.
 macro_rules! cases {
-    ($($(#[doc = $about:expr])* $name:ident: $faults:expr, $leaders:ident;)*) => {$(
+    ($($(#[doc = $about:expr])* $name:ident: $faults:expr, $leaders:ident $(, on $backends:tt)?;)*) => {$(
         $(#[doc = $about])*
         mod $name {
             use super::*;
 
-            #[tokio::test(flavor = "multi_thread")]
-            async fn etcd() -> Result<()> {
-                hard(Backend::Etcd, &$faults, $leaders).await
-            }
-
-            #[tokio::test(flavor = "multi_thread")]
-            async fn zookeeper() -> Result<()> {
-                hard(Backend::Zk, &$faults, $leaders).await
-            }
-
-            #[tokio::test(flavor = "multi_thread")]
-            async fn raft() -> Result<()> {
-                hard(Backend::Raft, &$faults, $leaders).await
-            }
-
-            #[tokio::test(flavor = "multi_thread")]
-            async fn postgres() -> Result<()> {
-                hard(Backend::Postgres, &$faults.map(on_postgres), $leaders).await
-            }
-
-            #[tokio::test(flavor = "multi_thread")]
-            async fn kubernetes() -> Result<()> {
-                hard(Backend::Kubernetes, &$faults, $leaders).await
-            }
-
-            #[tokio::test(flavor = "multi_thread")]
-            async fn redis() -> Result<()> {
-                hard(Backend::Redis, &$faults, $leaders).await
-            }
+            cases!(@tests $faults, $leaders, $($backends)?);
+        }
+    )*};
+    (@tests $faults:expr, $leaders:ident,) => {
+        cases!(@tests $faults, $leaders, [
+            etcd = Etcd, zookeeper = Zk, raft = Raft, postgres = Postgres, kubernetes = Kubernetes, redis = Redis
+        ]);
+    };
+    (@tests $faults:expr, $leaders:ident, [$($test:ident = $backend:ident),*]) => {$(
+        #[tokio::test(flavor = "multi_thread")]
+        async fn $test() -> Result<()> {
+            hard(Backend::$backend, &$faults, $leaders).await
         }
     )*};
 }
 
 cases! {
-    /// The leader's link to its server is up, and that server is cut off from the others: it answers keep-alives and
-    /// pings as if nothing had happened.
-    server_cut_off: ["cut-leaders-server"], quiet;
-    /// The server that leads the others is paused, deposed meanwhile, and goes on as if it still led.
-    leading_server_paused: ["pause-server-leader"], steadfast;
+    /// The leader's server is partitioned from the other servers, but still responds to the leader's keep-alives
+    /// and pings.
+    server_cut_off: ["cut-leaders-server"], quiet,
+        on [etcd = Etcd, zookeeper = Zk, raft = Raft, postgres = Postgres, kubernetes = Kubernetes];
+    /// The servers' consensus leader is paused and replaced. It then resumes, and still believes that it leads.
+    leading_server_paused: ["pause-server-leader"], steadfast, on [etcd = Etcd, zookeeper = Zk, raft = Raft];
+    /// A standby is promoted, while the old primary keeps running.
+    standby_promoted: ["failover"], steadfast, on [postgres = Postgres];
     /// SIGSTOP of the worker that leads, for longer than its session lasts.
     leader_paused: ["pause-leader"], steadfast;
     /// The leader's machine is suspended: its deadline approaches, but its timers stand still.
@@ -113,7 +92,8 @@ cases! {
     /// The leader's wall clock is stepped an hour forward and back.
     wall_clock_steps: ["clock-step"], in_turn;
     /// Two servers do not see each other, and both see the third.
-    bridge: ["bridge"], steadfast;
+    bridge: ["bridge"], steadfast,
+        on [etcd = Etcd, zookeeper = Zk, raft = Raft, postgres = Postgres, kubernetes = Kubernetes];
     /// A waiting candidate's session is ended: it must not lead when its turn comes.
     waiter_whose_session_ended: ["end-waiter"], in_turn;
     /// An administrator deletes the leader's record.

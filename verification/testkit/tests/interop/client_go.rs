@@ -34,10 +34,8 @@ struct Mixed {
 }
 
 impl Mixed {
-    async fn start() -> Result<Option<Self>> {
-        if !need::has(Tool::ClientGo) {
-            return Ok(None);
-        }
+    async fn start() -> Result<Self> {
+        need::require(Tool::ClientGo)?;
         let kubernetes = Kubernetes::shared().await?;
         let admin = kubernetes.namespace().await?;
         let rights = ("coordination.k8s.io", "leases", &["get", "create", "update"][..]);
@@ -47,13 +45,7 @@ impl Mixed {
         let link = Proxy::to(&kubernetes.endpoints()[0]).await?;
         let url = admin.service_account("ours", &[CANDIDATE_RIGHTS]).await?.at(&link.endpoint()).url()?;
         let coordinator = election::connect(&format!("{url}&ttl={}s", ttl().as_secs())).await?;
-        Ok(Some(Self {
-            admin,
-            theirs,
-            elector: coordinator.elector(LEASE)?,
-            _coordinator: coordinator,
-            link,
-        }))
+        Ok(Self { admin, theirs, elector: coordinator.elector(LEASE)?, _coordinator: coordinator, link })
     }
 
     async fn theirs(&self) -> Result<ClientGo> {
@@ -76,7 +68,7 @@ impl Mixed {
 /// Each side outlasts the other's lease duration while the other waits, so each accepts the other's renewals.
 #[tokio::test(flavor = "multi_thread")]
 async fn we_take_turns() -> Result<()> {
-    let Some(mixed) = Mixed::start().await? else { return Ok(()) };
+    let mixed = Mixed::start().await?;
     let mut events = mixed.elector.observe();
     let first = won(campaign(&mixed.elector, "ours", "our value")).await?;
     won_by(&mut events, "our value").await?;
@@ -113,7 +105,7 @@ async fn we_take_turns() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn we_lead_in_our_order_after_their_leader_has_crashed() -> Result<()> {
-    let Some(mixed) = Mixed::start().await? else { return Ok(()) };
+    let mixed = Mixed::start().await?;
     let mut theirs = mixed.theirs().await?;
     theirs.leads().await?;
     let mut first = campaign(&mixed.elector, "first", "");
@@ -137,7 +129,7 @@ async fn we_lead_in_our_order_after_their_leader_has_crashed() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn they_lead_only_after_our_leader_that_is_cut_off_has_stopped() -> Result<()> {
-    let Some(mixed) = Mixed::start().await? else { return Ok(()) };
+    let mixed = Mixed::start().await?;
     let ours = won(campaign(&mixed.elector, "ours", "")).await?;
     let mut theirs = mixed.theirs().await?;
     theirs.sees("ours").await.inspect_err(|_| assert_not_expired(&ours))?;
@@ -165,7 +157,7 @@ async fn they_lead_only_after_our_leader_that_is_cut_off_has_stopped() -> Result
 
 #[tokio::test(flavor = "multi_thread")]
 async fn kubectl_shows_holder_duration_times_and_transitions() -> Result<()> {
-    let Some(mixed) = Mixed::start().await? else { return Ok(()) };
+    let mixed = Mixed::start().await?;
     let mut theirs = mixed.theirs().await?;
     theirs.leads().await?;
     let their_time = mixed.field(".spec.acquireTime").await?;

@@ -18,12 +18,10 @@ const SESSION: Duration = Duration::from_secs(6);
 
 struct Curator(ZkService);
 
-async fn side(nodes: usize) -> Result<Option<Curator>> {
-    if !need::has(Tool::ZooKeeper) || !need::has(Tool::Curator) {
-        return Ok(None);
-    }
+async fn side(nodes: usize) -> Result<Curator> {
+    need::require(Tool::Curator)?;
     let servers = Zk::start(ZkOptions::new().nodes(nodes).tick(Duration::from_secs(1))).await?;
-    Ok(Some(Curator(ZkService::over(servers, SESSION))))
+    Ok(Curator(ZkService::over(servers, SESSION)))
 }
 
 #[async_trait]

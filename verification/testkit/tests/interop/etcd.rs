@@ -14,12 +14,10 @@ use crate::laws::{self, Side, Theirs};
 
 struct Etcdctl(EtcdService);
 
-async fn side(nodes: usize) -> Result<Option<Etcdctl>> {
-    if !need::has(Tool::Etcd) || !need::has(Tool::Etcdctl) {
-        return Ok(None);
-    }
+async fn side(nodes: usize) -> Result<Etcdctl> {
+    need::require(Tool::Etcdctl)?;
     let servers = Etcd::start(EtcdOptions::new().nodes(nodes)).await?;
-    Ok(Some(Etcdctl(EtcdService::over(servers, Duration::from_secs(5)))))
+    Ok(Etcdctl(EtcdService::over(servers, Duration::from_secs(5))))
 }
 
 #[async_trait]

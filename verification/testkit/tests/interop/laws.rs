@@ -185,7 +185,7 @@ pub(crate) async fn their_other_election_does_not_block_ours(fixture: Fixture<im
     Ok(())
 }
 
-/// Generates a test per law on the module's `side(number of servers)`. The tests are skipped if a tool is missing.
+/// Generates a test per law on the module's `side(number of servers)`.
 macro_rules! hold {
     () => {
         $crate::laws::hold! {
@@ -204,7 +204,7 @@ macro_rules! hold {
     ($($law:ident on $servers:literal: $test:ident;)*) => {
         $(#[tokio::test]
         async fn $test() -> anyhow::Result<()> {
-            let Some(side) = side($servers).await? else { return Ok(()) };
+            let side = side($servers).await?;
             $crate::laws::$law($crate::laws::Fixture::new(side).await?).await
         })*
     };

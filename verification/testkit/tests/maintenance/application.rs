@@ -71,7 +71,7 @@ async fn lead(election: String, leadership: LeadershipHandle) -> Result<()> {
 }
 
 #[tokio::test]
-#[ignore = "the other tests start it as a child process"]
+#[ignore = "the entry point of a child process"]
 async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_ansi(false).init();
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();

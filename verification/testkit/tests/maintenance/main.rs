@@ -151,7 +151,9 @@ impl Cell {
         let mut warnings = String::new();
         for process in self.processes.iter().chain(members) {
             let log = fs::read_to_string(process.log())?;
-            let rate = log.lines().count() as f64 / (ended - began).as_secs_f64();
+            // The test harness of the child process writes a few lines of its own.
+            let is_logged = |line: &&str| ["INFO", "WARN", "ERROR"].iter().any(|level| line.contains(level));
+            let rate = log.lines().filter(is_logged).count() as f64 / (ended - began).as_secs_f64();
             check(Check::QuietLog, rate <= 1.0, format!("{} logs {rate:.1} lines a second", process.name()));
             warnings.extend(log.lines().filter(|line| line.contains("WARN") || line.contains("ERROR")));
         }
@@ -216,7 +218,7 @@ macro_rules! tests {
     ($($name:ident: $backend:ident),*) => {$(
         #[tokio::test(flavor = "multi_thread")]
         async fn $name() -> Result<()> {
-            if Backend::$backend.is_installed() { run_cells(Backend::$backend).await } else { Ok(()) }
+            run_cells(Backend::$backend).await
         }
     )*};
 }

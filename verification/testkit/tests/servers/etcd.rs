@@ -4,7 +4,6 @@ use std::time::Duration;
 
 use testkit::{
     etcd::{Etcd, EtcdOptions},
-    need::{self, Tool},
     tls::Certificates,
     until,
 };
@@ -13,9 +12,6 @@ const SOON: Duration = Duration::from_secs(20);
 
 #[tokio::test]
 async fn records_are_listed_deleted_and_compacted() -> anyhow::Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
     let etcd = Etcd::start(EtcdOptions::new().fast()).await?;
     let admin = etcd.admin().await?;
     admin.put("/election/a/1", b"one").await?;
@@ -36,9 +32,6 @@ async fn records_are_listed_deleted_and_compacted() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn three_servers_survive_faults_and_keep_their_data() -> anyhow::Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
     let etcd = Etcd::start(EtcdOptions::new().nodes(3).fast()).await?;
     etcd.admin().await?.put("/kept", b"yes").await?;
     let leader = etcd.leader().await?;
@@ -61,9 +54,6 @@ async fn three_servers_survive_faults_and_keep_their_data() -> anyhow::Result<()
 
 #[tokio::test]
 async fn a_client_without_the_right_certificate_is_refused() -> anyhow::Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
     let certificates = Certificates::new("client")?;
     let etcd = Etcd::start(EtcdOptions::new().fast().tls(&certificates)).await?;
     etcd.admin().await?.put("/over-tls", b"yes").await?;
@@ -81,9 +71,6 @@ async fn a_client_without_the_right_certificate_is_refused() -> anyhow::Result<(
 
 #[tokio::test]
 async fn a_user_reaches_only_what_was_granted() -> anyhow::Result<()> {
-    if !need::has(Tool::Etcd) {
-        return Ok(());
-    }
     let etcd = Etcd::start(EtcdOptions::new().fast()).await?;
     let admin = etcd.admin().await?;
     admin.add_user("app", "secret", "/election/").await?;

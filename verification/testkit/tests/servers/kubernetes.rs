@@ -15,9 +15,6 @@ use testkit::{
 
 #[tokio::test]
 async fn a_service_account_has_its_rights_and_no_others_and_is_audited() -> Result<()> {
-    if !need::has(Tool::Kubernetes) {
-        return Ok(());
-    }
     let kubernetes = Kubernetes::shared().await?;
     let admin = kubernetes.namespace().await?;
     let reader = admin.service_account("reader", &[("coordination.k8s.io", "leases", &["get"])]).await?;
@@ -40,9 +37,7 @@ async fn a_service_account_has_its_rights_and_no_others_and_is_audited() -> Resu
 
 #[tokio::test]
 async fn a_program_in_a_pod_finds_its_service_account() -> Result<()> {
-    if !need::has(Tool::Kubernetes) || !need::has(Tool::Namespaces) {
-        return Ok(());
-    }
+    need::require(Tool::Namespaces)?;
     let admin = Kubernetes::shared().await?.namespace().await?;
     let mut cat = Command::new("cat");
     cat.arg("/var/run/secrets/kubernetes.io/serviceaccount/namespace");

@@ -33,13 +33,14 @@ enum Call {
     Unanswered,
 }
 
-/// Not a test: listens on a host, or makes hosts and waits to be killed.
+/// The process that [`play`] starts. It either listens on a host, or creates hosts and waits to be killed.
 #[test]
+#[ignore = "the entry point of a child process"]
 fn role() {
     match env::var(ROLE).as_deref() {
         Ok("listener") => listen(),
         Ok("victim") => be_killed(),
-        _ => {}
+        other => panic!("unknown role: {other:?}"),
     }
 }
 
@@ -73,12 +74,10 @@ fn be_killed() {
 
 fn play(role: &str, on: Option<&Host>) -> (Process, impl BufRead) {
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", "net::role", "--nocapture"]).env(ROLE, role);
-    let command = on.map_or(command, |host| {
-        let mut inner = Command::new(env::current_exe().unwrap());
-        inner.args(["--exact", "net::role", "--nocapture"]).env(ROLE, role);
-        host.command(inner)
-    });
+    command.args(["--exact", "net::role", "--ignored", "--nocapture"]).env(ROLE, role);
+    if let Some(host) = on {
+        command = host.command(command);
+    }
     let process = Process::start(&command, |command| {
         command.stdout(Stdio::piped());
     })
@@ -110,17 +109,15 @@ fn call(from: &Host, to: &Host, patience: u32) -> Call {
     }
 }
 
-fn two_hosts() -> Option<(Net, Arc<Host>, Arc<Host>)> {
+fn two_hosts() -> (Net, Arc<Host>, Arc<Host>) {
     two_hosts_of(Family::V4)
 }
 
-fn two_hosts_of(family: Family) -> Option<(Net, Arc<Host>, Arc<Host>)> {
-    let tool = if family == Family::V6 { Tool::Ipv6 } else { Tool::Namespaces };
-    need::has(tool).then(|| {
-        let net = Net::of(family).unwrap();
-        let (a, b) = (net.host("a").unwrap(), net.host("b").unwrap());
-        (net, a, b)
-    })
+fn two_hosts_of(family: Family) -> (Net, Arc<Host>, Arc<Host>) {
+    let net = Net::of(family).unwrap();
+    let a = net.host("a").unwrap();
+    let b = net.host("b").unwrap();
+    (net, a, b)
 }
 
 #[test]
@@ -134,7 +131,7 @@ fn faults_also_work_over_ipv6() {
 }
 
 fn packets_are_lost_and_refused(family: Family) {
-    let Some((_net, a, b)) = two_hosts_of(family) else { return };
+    let (_net, a, b) = two_hosts_of(family);
     let _b = listener(&b);
     assert_eq!(call(&a, &b, 10), Call::Answered);
 
@@ -153,7 +150,7 @@ fn packets_are_lost_and_refused(family: Family) {
 
 #[test]
 fn a_one_way_fault_drops_one_direction_only() {
-    let Some((_net, a, b)) = two_hosts() else { return };
+    let (_net, a, b) = two_hosts();
     let (_a, _b) = (listener(&a), listener(&b));
     let fault = NetworkFault::begin([Rule::new(&a, &b, Packets::Dropped)]).unwrap();
     assert_eq!(call(&a, &b, 1), Call::Unanswered);
@@ -165,7 +162,7 @@ fn a_one_way_fault_drops_one_direction_only() {
 
 #[test]
 fn a_lossy_link_loses_some_and_carries_some() {
-    let Some((_net, a, b)) = two_hosts() else { return };
+    let (_net, a, b) = two_hosts();
     let _b = listener(&b);
     let fault = NetworkFault::begin(Rule::between(&a, &b, Packets::Lossy(50))).unwrap();
     let answered = thread::scope(|scope| {
@@ -179,7 +176,7 @@ fn a_lossy_link_loses_some_and_carries_some() {
 
 #[test]
 fn a_disk_is_seen_by_its_host_alone_and_fills_up() {
-    let Some((_net, a, b)) = two_hosts() else { return };
+    let (_net, a, b) = two_hosts();
     let folder = testkit::WorkDir::new("disk-").unwrap();
     a.mount_disk(folder.path(), 1).unwrap();
     let file = folder.path().join("file");
@@ -193,9 +190,7 @@ fn a_disk_is_seen_by_its_host_alone_and_fills_up() {
 
 #[tokio::test]
 async fn a_killed_test_process_leaves_no_link_and_no_namespace() {
-    if !need::has(Tool::Namespaces) {
-        return;
-    }
+    need::require(Tool::Namespaces).unwrap();
     let (victim, output) = play("victim", None);
     let left = output.lines().map_while(Result::ok).find_map(|line| {
         let (_, left) = line.split_once("left ")?;

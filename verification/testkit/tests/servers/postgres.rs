@@ -6,10 +6,7 @@ use anyhow::{Result, ensure};
 use election::fencing::{Fenced, SqlFence};
 use election_core::{ElectionName, ErrorKind, FencingToken};
 use sqlx::{AnyPool, PgPool, Row, SqlitePool};
-use testkit::{
-    need::{self, Tool},
-    postgres::Postgres,
-};
+use testkit::postgres::Postgres;
 use tokio::time::{sleep, timeout};
 use tokio_postgres::{Client, NoTls, error::SqlState};
 
@@ -19,13 +16,10 @@ async fn connect(postgres: &Postgres) -> Result<Client> {
     Ok(client)
 }
 
-async fn with_table() -> Result<Option<Postgres>> {
-    if !need::has(Tool::Postgres) {
-        return Ok(None);
-    }
+async fn with_table() -> Result<Postgres> {
     let postgres = Postgres::start().await?;
     postgres.sql(0, SqlFence::CREATE_TABLE).await?;
-    Ok(Some(postgres))
+    Ok(postgres)
 }
 
 /// Checks a token and returns the rows changed; `None` on a serialization failure, which requires a new transaction.
@@ -39,9 +33,6 @@ async fn admit(client: &Client, token: i64) -> Result<Option<u64>> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_stale_leader_writes_nothing_at_any_isolation_level() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
     let postgres = Postgres::start().await?;
     let (old, new) = (connect(&postgres).await?, connect(&postgres).await?);
     old.batch_execute(SqlFence::CREATE_TABLE).await?;
@@ -94,7 +85,7 @@ const OFFERS: [(&str, u64, bool); 6] = [
 /// Asserts the expected result. A rejection must report the highest token.
 fn judge(admitted: election_core::Result<()>, token: u64, highest: u64, expected: bool) -> Result<()> {
     match admitted {
-        Ok(()) => ensure!(expected, "{token} was admitted after {highest}"),
+        Ok(()) => ensure!(expected, "SAFETY BROKEN: {token} was admitted after {highest}"),
         Err(error) => {
             let (token, highest) = (FencingToken::new(token), FencingToken::new(highest));
             ensure!(!expected && error.downcast_ref() == Some(&Fenced { token, highest }), "{error}");
@@ -105,9 +96,6 @@ fn judge(admitted: election_core::Result<()>, token: u64, highest: u64, expected
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_fence_through_tokio_postgres() -> Result<()> {
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
     let postgres = Postgres::start().await?;
     let mut client = connect(&postgres).await?;
     let billing = ElectionName::new("billing")?;
@@ -139,7 +127,10 @@ async fn the_fence_through_tokio_postgres() -> Result<()> {
     SqlFence::new(&newer).check_token(&billing, FencingToken::new(50)).await?;
     let tx = client.transaction().await?;
     tx.batch_execute("SET LOCAL lock_timeout = '50ms'").await?;
-    let error = SqlFence::new(&tx).check_token(&billing, FencingToken::new(40)).await.unwrap_err();
+    let error = SqlFence::new(&tx)
+        .check_token(&billing, FencingToken::new(40))
+        .await
+        .expect_err("SAFETY BROKEN: a former leader's write was accepted");
     ensure!(error.kind() == ErrorKind::Timeout && error.is_retryable(), "{error}");
     drop(tx);
 
@@ -152,7 +143,7 @@ async fn the_fence_through_tokio_postgres() -> Result<()> {
 
 #[tokio::test]
 async fn the_statement_for_any_client_aborts_the_transaction_of_a_former_leader() -> Result<()> {
-    let Some(postgres) = with_table().await? else { return Ok(()) };
+    let postgres = with_table().await?;
     let mut client = connect(&postgres).await?;
     for (election, token, expected) in OFFERS {
         let sql = SqlFence::postgres_sql(&ElectionName::new(election)?, FencingToken::new(token))?;
@@ -200,9 +191,6 @@ async fn the_fence_through_sqlx() -> Result<()> {
     let error = SqlFence::new(&mut second).check_token(&billing, FencingToken::new(51)).await.unwrap_err();
     ensure!(error.kind() == ErrorKind::Timeout, "{error}");
 
-    if !need::has(Tool::Postgres) {
-        return Ok(());
-    }
     let postgres = Postgres::start().await?;
     let pool = PgPool::connect(&postgres.url()).await?;
     offers_through_sqlx!(pool);
@@ -225,7 +213,7 @@ fn the_docs_show_this_fence() {
 
 #[tokio::test]
 async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_other() -> Result<()> {
-    let Some(postgres) = with_table().await? else { return Ok(()) };
+    let postgres = with_table().await?;
     postgres.sql(0, "CREATE ROLE app LOGIN; GRANT ALL ON election_fence TO app").await?;
     let (billing, other) = (ElectionName::new("billing")?, ElectionName::new("other")?);
     // The low half of the later token is the lower.
@@ -253,7 +241,7 @@ async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_othe
 
 #[tokio::test]
 async fn a_rejected_leader_that_never_rolls_back_is_ended() -> Result<()> {
-    let Some(postgres) = with_table().await? else { return Ok(()) };
+    let postgres = with_table().await?;
     let billing = ElectionName::new("billing")?;
     let (mut old, mut new) = (connect(&postgres).await?, connect(&postgres).await?);
     let mut write = async || {

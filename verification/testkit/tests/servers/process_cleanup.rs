@@ -12,9 +12,6 @@ use std::{
 
 use testkit::{WorkDir, process::Process, until};
 
-/// Set in the process that is going to be killed.
-const VICTIM: &str = "TESTKIT_VICTIM";
-
 const SOON: Duration = Duration::from_secs(20);
 
 fn sleeper() -> Process {
@@ -29,12 +26,10 @@ fn lives(pid: u32) -> bool {
     stat.rsplit_once(") ").is_some_and(|(_, rest)| !rest.starts_with('Z'))
 }
 
-/// Not a test of its own: what [`a_killed_test_process_leaves_nothing`] runs in another process.
+/// The process that [`a_killed_test_process_leaves_nothing`] kills.
 #[test]
+#[ignore = "the entry point of a child process"]
 fn victim() {
-    if env::var_os(VICTIM).is_none() {
-        return;
-    }
     // Started by a thread that ends at once: the death signal must follow the process, not the thread.
     let child = thread::spawn(sleeper).join().unwrap();
     let folder = WorkDir::new("victim-").unwrap();
@@ -47,7 +42,7 @@ fn victim() {
 /// Starts [`victim`], and returns it with the id of its child and its folder.
 fn start_victim() -> (Process, u32, PathBuf) {
     let mut command = Command::new(env::current_exe().unwrap());
-    command.args(["--exact", "process_cleanup::victim", "--nocapture"]).env(VICTIM, "1");
+    command.args(["--exact", "process_cleanup::victim", "--ignored", "--nocapture"]);
     let victim = Process::start(&command, |command| {
         command.stdout(Stdio::piped());
     })

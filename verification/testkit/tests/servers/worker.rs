@@ -19,9 +19,7 @@ fn worker(folder: &WorkDir) -> Command {
 
 #[tokio::test]
 async fn stamps_are_true_in_a_process_whose_clocks_are_faked() -> anyhow::Result<()> {
-    if !need::has(Tool::Faketime) {
-        return Ok(());
-    }
+    need::require(Tool::Faketime)?;
     let folder = WorkDir::new("faked-")?;
     let mut command = worker(&folder);
     command.env("FAKETIME", "+2h x3").env("FAKETIME_NO_CACHE", "1");
@@ -46,9 +44,7 @@ async fn stamps_are_true_in_a_process_whose_clocks_are_faked() -> anyhow::Result
 /// The mechanism of the `clock-step` fault, which would prove nothing if the process did not see the step.
 #[tokio::test]
 async fn a_step_of_the_wall_clock_is_seen_by_the_process_and_moves_no_stamp() -> anyhow::Result<()> {
-    if !need::has(Tool::Faketime) {
-        return Ok(());
-    }
+    need::require(Tool::Faketime)?;
     let folder = WorkDir::new("faked-")?;
     let offset = folder.path().join("offset");
     std::fs::write(&offset, "+0\n")?;

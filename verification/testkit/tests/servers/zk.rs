@@ -3,7 +3,6 @@
 use std::time::Duration;
 
 use testkit::{
-    need::{self, Tool},
     tls::Certificates,
     until,
     zk::{Zk, ZkOptions},
@@ -19,9 +18,6 @@ async fn connect(zk: &Zk) -> anyhow::Result<Client> {
 
 #[tokio::test]
 async fn records_are_seen_deleted_and_expired() -> anyhow::Result<()> {
-    if !need::has(Tool::ZooKeeper) {
-        return Ok(());
-    }
     let zk = Zk::start(ZkOptions::new().tick(Duration::from_secs(1))).await?;
     let admin = zk.admin().await?;
     assert!(admin.records("/election/a").await?.is_empty());
@@ -52,9 +48,6 @@ async fn records_are_seen_deleted_and_expired() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn three_servers_survive_faults_and_keep_their_data() -> anyhow::Result<()> {
-    if !need::has(Tool::ZooKeeper) {
-        return Ok(());
-    }
     let zk = Zk::start(ZkOptions::new().nodes(3).fast()).await?;
     zk.admin().await?.create("/kept", b"yes").await?;
     let leader = zk.leader().await?;
@@ -72,9 +65,6 @@ async fn three_servers_survive_faults_and_keep_their_data() -> anyhow::Result<()
 
 #[tokio::test]
 async fn a_client_without_the_right_certificate_is_refused() -> anyhow::Result<()> {
-    if !need::has(Tool::ZooKeeper) {
-        return Ok(());
-    }
     // ZooKeeper's client links a second crypto provider for rustls, which then needs to be told which one to use.
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let certificates = Certificates::new("client")?;
@@ -97,9 +87,6 @@ async fn a_client_without_the_right_certificate_is_refused() -> anyhow::Result<(
 
 #[tokio::test]
 async fn sasl_is_required_of_every_client() -> anyhow::Result<()> {
-    if !need::has(Tool::ZooKeeper) {
-        return Ok(());
-    }
     let zk = Zk::start(ZkOptions::new().sasl_digest("app", "secret")).await?;
     let connect = |password: &'static str| {
         let sasl = SaslOptions::digest_md5("app", password);
@@ -114,9 +101,6 @@ async fn sasl_is_required_of_every_client() -> anyhow::Result<()> {
 
 #[tokio::test]
 async fn a_protected_znode_is_closed_to_others() -> anyhow::Result<()> {
-    if !need::has(Tool::ZooKeeper) {
-        return Ok(());
-    }
     let zk = Zk::start(ZkOptions::new().enforce_digest()).await?;
     let owner = zk.admin_as("owner", "secret").await?;
     owner.create("/mine", b"1").await?;

@@ -3,14 +3,13 @@
 
 use std::{env, path::Path};
 
-use anyhow::{Context, Result};
+use anyhow::{Context, Result, ensure};
 use history::checker::{Exercise, Verdict};
 use testkit::{
     Backend, WorkDir,
     chaos::{self, Length, Outcome, Progress},
-    cluster::{Programs, Settings, is_possible},
+    cluster::{Programs, Settings},
     faults::{self, Kind},
-    need::{self, Tool},
 };
 use tokio::sync::{Semaphore, SemaphorePermit};
 
@@ -30,24 +29,21 @@ pub(crate) async fn chaos(backend: Backend, faults: &[&str]) -> Result<()> {
     run(backend, faults, 1, None, |settings| settings).await.map(drop)
 }
 
-/// Like [`chaos`], until each fault was exercised `times` times, with settings changed by `adapt`. `None` if a
-/// prerequisite is missing.
+/// Like [`chaos`], until each fault was exercised `times` times, with settings changed by `adapt`.
 pub(crate) async fn run(
     backend: Backend,
     faults: &[&str],
     times: usize,
     at_once: Option<usize>,
     adapt: fn(Settings) -> Settings,
-) -> Result<Option<Outcome>> {
-    if !is_possible(backend) {
-        return Ok(None);
-    }
+) -> Result<Outcome> {
     let _turn = turn().await?;
     let seed = env::var("CHAOS_SEED").map_or(Ok(SEED), |seed| seed.parse().context("CHAOS_SEED"))?;
     println!("seed {seed}: CHAOS_SEED sets another");
-    let mut kinds = faults.iter().map(|name| faults::find(name)).collect::<Result<Vec<&Kind>>>()?;
-    // Without libfaketime, skip the clock faults with a message; under CI that fails.
-    kinds.retain(|kind| kind.is_possible() || need::has(Tool::Faketime));
+    let kinds = faults.iter().map(|name| faults::find(name)).collect::<Result<Vec<&Kind>>>()?;
+    for kind in &kinds {
+        ensure!(kind.applies_to(backend), "the fault {} does not apply to {backend}", kind.name);
+    }
     let folder = WorkDir::new("chaos-")?;
     let programs = Programs {
         worker: Path::new(env!("CARGO_BIN_EXE_testkit-worker")).to_owned(),
@@ -71,5 +67,5 @@ pub(crate) async fn run(
     assert!(report.counts.saves > 0 && report.counts.loads > 0, "not exercised: the checkpoint");
     assert!(report.margin.is_some() || !changes, "not exercised: no margin is known");
     assert!(report.undecided.is_empty() || !resigns, "not exercised: the laws {:?}", report.undecided);
-    Ok(Some(outcome))
+    Ok(outcome)
 }
