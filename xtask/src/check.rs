@@ -1,6 +1,7 @@
 //! `cargo xtask check` and `cargo xtask deny`: the static checks.
 
 mod dependencies;
+mod guide;
 mod links;
 mod lints;
 mod sources;
@@ -22,15 +23,16 @@ pub(crate) fn all(steps: &mut Steps, long: bool) {
     steps.run("lock file", lock_file);
     steps.run("sources", sources::check);
     steps.run("links", links::check);
+    steps.run("the guide's code matches the examples", guide::check);
     steps.run("markers of the generated comparison", crate::compare::check);
     steps.run("dependencies", dependencies::check);
     steps.run("minimum Rust version", rust_version::check_lock_file);
     steps.run("the mutants apply", mutants::update_copy);
-    steps.run("every test has a suite, and every mutant a test in the gate", crate::test::check);
+    steps.run("every test binary has a suite", crate::test::check);
     let mut provided = Provided::default();
     steps.then("clippy, all features", || {
         provided = machine::provide(machine::needs::BUILD)?;
-        lints::clippy(&provided, long)
+        lints::clippy(&provided)
     });
     if long && !steps.any_failed() {
         lints::long(steps, &provided);

@@ -7,14 +7,14 @@ use crate::{machine::Provided, metadata, mutants, run::Run, steps::Steps};
 /// The package whose features users choose from.
 const FACADE: &str = "election";
 
-/// Lints the whole workspace with all features. Unit tests are optional, because linting them checks each library a
-/// second time.
-pub(super) fn clippy(provided: &Provided, with_unit_tests: bool) -> Result<()> {
+/// Lints the whole workspace with all features.
+pub(super) fn clippy(provided: &Provided) -> Result<()> {
     let all = ["clippy", "--workspace", "--all-features", "--keep-going"];
-    let tests = if with_unit_tests { "--tests" } else { "--test=*" };
     // `--all-targets` would lint every binary a second time, as a benchmark harness.
-    let targets = ["--lib", "--bins", "--examples", tests, "--bench=*"];
-    deny_warnings(provided, Run::cargo().args(all).args(targets))
+    let targets = ["--lib", "--bins", "--examples", "--tests", "--bench=*"];
+    deny_warnings(provided, Run::cargo().args(all).args(targets))?;
+    // `--tests` omits the extended test binaries, and overrides `--test` in the same command.
+    deny_warnings(provided, Run::cargo().args(all).args(["--test=*"]))
 }
 
 /// What takes too long for the gate. The facade is linted as users build it: with each backend alone, and with none. So
