@@ -15,7 +15,7 @@ use std::{collections::BTreeSet, env};
 
 use anyhow::{Result, ensure};
 
-use crate::run::Run;
+use crate::run::{self, Run};
 use needs::{Need, PROTOC};
 
 /// Variables and their values.
@@ -41,7 +41,10 @@ impl Provided {
 pub(crate) fn provide(needs: &[Need]) -> Result<Provided> {
     let mut missing = absent(needs);
     missing.iter().for_each(|need| println!("to install: {need}"));
-    // One that cannot be had does not cost the others.
+    if !missing.is_empty() {
+        println!("installing; the output goes to {}", run::target_dir().join("setup.log").display());
+    }
+    // Collect the errors, so that one failed installation does not prevent the others.
     let mut errors = Vec::new();
     let packages = packages(&missing);
     if !packages.is_empty() {
@@ -80,7 +83,7 @@ pub(crate) fn accept(needs: &[Need]) -> Result<Provided> {
     let (protoc, missing): (Vec<_>, Vec<_>) =
         absent(needs).into_iter().partition(|need| need.name() == PROTOC.name());
     if !missing.is_empty() {
-        println!("going on without: {}", names(&missing));
+        println!("continuing without: {}", names(&missing));
     }
     let environment = if protoc.is_empty() { Environment::new() } else { protoc::vendored()? };
     Ok(Provided { environment })

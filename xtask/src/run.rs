@@ -3,6 +3,8 @@
 use std::{
     env,
     ffi::{OsStr, OsString},
+    fs::{self, File},
+    io::Write,
     path::{Path, PathBuf},
     process::{Command, Stdio},
 };
@@ -16,8 +18,8 @@ pub(crate) struct Run {
 }
 
 impl Run {
-    /// It lacks the variables that cargo has set for this package. Build scripts such as ring's watch them, so a cargo
-    /// that inherited them would rebuild half of the workspace.
+    /// Creates a command without the environment variables that cargo has set for this package. Build scripts such as
+    /// ring's depend on these variables, so a nested cargo that inherited them would rebuild half of the workspace.
     pub(crate) fn new(program: impl AsRef<OsStr>) -> Self {
         let mut command = Command::new(program);
         for name in package_variables() {
@@ -56,7 +58,29 @@ impl Run {
         Ok(())
     }
 
-    /// True when it can be started and succeeds; shows nothing.
+    /// Runs an installer, and appends its output to `setup.log` in the target directory. If the installer fails,
+    /// the error quotes the end of that output.
+    pub(crate) fn install(mut self) -> Result<()> {
+        const QUOTED_LINES: usize = 5;
+        let path = target_dir().join("setup.log");
+        fs::create_dir_all(target_dir())?;
+        let log = File::options().create(true).append(true).open(&path);
+        let mut log = log.with_context(|| format!("cannot write {}", path.display()))?;
+        writeln!(log, "$ {}", line(&self.command))?;
+        let start = usize::try_from(log.metadata()?.len())?;
+        self.command.stdout(log.try_clone()?).stderr(log);
+        let status = self.command.status().with_context(|| self.cannot_start())?;
+        if !status.success() {
+            let log = fs::read(&path)?;
+            let output = String::from_utf8_lossy(log.get(start..).unwrap_or_default());
+            let lines = Vec::from_iter(output.lines());
+            let end = lines[lines.len().saturating_sub(QUOTED_LINES)..].join("\n  ");
+            bail!("the installer failed ({status}). Its output in {} ends with:\n  {end}", path.display());
+        }
+        Ok(())
+    }
+
+    /// Returns whether the command can be started and succeeds. Discards its output.
     pub(crate) fn try_quietly(mut self) -> bool {
         self.command.stdin(Stdio::null()).stdout(Stdio::null()).stderr(Stdio::null());
         self.command.status().is_ok_and(|status| status.success())

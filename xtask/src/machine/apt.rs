@@ -67,7 +67,7 @@ impl Archive {
         );
         fs::write(folder.join("debian.sources"), sources)?;
         let archive = Self { release: release.to_owned(), folder: env::current_dir()?.join(folder) };
-        archive.apt().args(["update"]).succeed()?;
+        archive.apt().args(["update"]).install()?;
         Ok(archive)
     }
 
@@ -99,7 +99,7 @@ impl Archive {
     /// Unpacks packages into the folder, and returns their versions.
     pub(super) fn unpack(&self, packages: &[&str]) -> Result<Vec<String>> {
         let named = packages.iter().map(|package| format!("{package}/{}", self.release));
-        self.apt().args(["download"]).args(named).succeed()?;
+        self.apt().args(["download"]).args(named).install()?;
         let mut versions = Vec::new();
         for file in self.downloads()? {
             Run::new("dpkg").args(["-x".as_ref(), file.as_path(), &self.folder]).output()?;
@@ -169,13 +169,13 @@ impl Apt {
         // sudo drops the proxy variables unless asked to keep them.
         let sudo = ["--preserve-env=http_proxy,https_proxy,no_proxy", "env"];
         let program = if self.sudo { Run::new("sudo").args(sudo) } else { Run::new("env") };
-        program.args([no_questions, "apt-get"]).args(arguments).succeed()
+        program.args([no_questions, "apt-get"]).args(arguments).install()
     }
 
     /// May fail because of one unreachable archive; the installation is tried anyway.
     fn update(self) {
         if let Err(error) = self.run(["update", "-o", LOCK_TIMEOUT].into_iter()) {
-            println!("going on without: {error:#}");
+            println!("cannot update the package lists: {error:#}");
         }
     }
 }

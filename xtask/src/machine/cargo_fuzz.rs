@@ -20,5 +20,5 @@ pub(super) fn install() -> Result<()> {
     Run::cargo()
         .args(["install", "--debug", "--locked", "cargo-fuzz@0.13.2", "--root"])
         .args([folder()])
-        .succeed()
+        .install()
 }

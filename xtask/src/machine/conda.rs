@@ -64,5 +64,5 @@ pub(super) fn install(arguments: &[&str], folder: &Path) -> Result<()> {
         .args(arguments.iter().copied())
         .args(["--prefix"])
         .args([folder])
-        .succeed()
+        .install()
 }

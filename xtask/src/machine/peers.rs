@@ -69,7 +69,7 @@ pub(super) fn unpack() -> Result<()> {
     let (name, version) = KAZOO;
     let python = folder.join("python").display().to_string();
     let pip = ["-m", "pip", "install", "--quiet", "--no-deps", "--only-binary=:all:", "--target", &python];
-    Run::new("python3").args(pip).args([format!("{name}=={version}")]).succeed()?;
+    Run::new("python3").args(pip).args([format!("{name}=={version}")]).install()?;
     versions.push(format!("{name} {version}"));
     fs::create_dir_all(folder.join("bin"))?;
     fs::write(folder.join("versions"), versions.join("\n") + "\n")?;

@@ -10,23 +10,23 @@ use anyhow::{Context, Result, ensure};
 
 use super::apt;
 
-/// Where the testkit looks for `zookeeper.jar` and `zookeeper-jute.jar`. What else they need comes with the machine's own
-/// ZooKeeper.
+/// The directory in which the testkit looks for `zookeeper.jar` and `zookeeper-jute.jar`. The distribution's ZooKeeper
+/// package provides their dependencies.
 pub(crate) const FOLDER: &str = "target/zookeeper";
 
-/// The Debian release that has it. Debian 13 has 3.9.3, which loses transactions (ZOOKEEPER-4925).
+/// The Debian release that has the current ZooKeeper. Debian 13 has 3.9.3, which loses transactions (ZOOKEEPER-4925).
 const RELEASE: &str = "forky";
 
 pub(super) fn is_here() -> bool {
     ["zookeeper.jar", "zookeeper-jute.jar"].iter().all(|jar| Path::new(FOLDER).join(jar).is_file())
 }
 
-/// Downloads and unpacks it; needs no root.
+/// Downloads and unpacks the package, which needs no root permissions.
 pub(super) fn unpack() -> Result<()> {
     get().with_context(|| {
         format!(
-            "no ZooKeeper from Debian {RELEASE}; to continue, put zookeeper.jar and zookeeper-jute.jar of ZooKeeper 3.9.4 \
-             or later into {FOLDER}, under these names"
+            "cannot download ZooKeeper from Debian {RELEASE}. Outside CI, the distribution's ZooKeeper is used instead. \
+             To use a newer one, put zookeeper.jar and zookeeper-jute.jar of ZooKeeper 3.9.4 or later into {FOLDER}"
         )
     })
 }
