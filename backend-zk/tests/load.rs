@@ -13,7 +13,7 @@ use futures::stream::iter;
 use testkit::zk::{Zk, ZkAdmin};
 use tokio::time::{Instant, timeout};
 
-/// The number of packets that the server has received.
+/// Returns the number of packets that the server has received.
 async fn received(zk: &Zk) -> u64 {
     let text = zk.four_letter_word(0, "mntr").await.unwrap();
     let line = text.lines().find(|line| line.starts_with("zk_packets_received")).unwrap();

@@ -1,4 +1,4 @@
-//! Runs every verb of the driver on every backend, and checks its events and their order.
+//! Runs the driver's subcommands on the backends, and checks the emitted events and their order.
 
 use std::collections::BTreeMap;
 use std::time::Duration;
@@ -39,7 +39,7 @@ fn numbers(event: &Value, field: &str) -> usize {
     event[field].as_array().unwrap_or_else(|| panic!("no {field} in {event}")).len()
 }
 
-/// Checks the result of `cycle`, which is both a verb on the command line and a command on standard input.
+/// Checks the result of `cycle`, which is both a subcommand and a command on standard input.
 fn check_cycles(result: &Value, candidates: u64) {
     assert_eq!(number(result, "candidates"), candidates);
     assert_eq!(number(result, "elapsed_ns"), 3_000_000_000);
@@ -165,7 +165,7 @@ macro_rules! verbs {
     };
 }
 
-// The verb `observer` needs a second process, which cannot share the in-memory backend.
+// The `observer` subcommand needs a second process, which cannot share the in-memory backend.
 verbs! { memory, Memory: cycle candidate herd idle shards }
 #[cfg(feature = "etcd")]
 verbs! { etcd, Etcd: cycle candidate observer herd idle shards }

@@ -25,7 +25,7 @@ impl Target {
         Self { package: package.to_owned(), name: name.to_owned() }
     }
 
-    /// From cargo's description of a target.
+    /// Parses cargo's JSON description of a target.
     pub(crate) fn parse(package: &str, target: &Value) -> Option<Self> {
         Some(match (target["kind"][0].as_str()?, target["name"].as_str()?) {
             (name @ "lib", _) | ("test", name) => Self::new(package, name),
@@ -33,12 +33,13 @@ impl Target {
         })
     }
 
-    /// A bench has criterion's options and output, not libtest's.
+    /// Returns whether the target is a benchmark. Benchmarks use criterion's options and output instead of libtest's.
     pub(crate) fn is_bench(&self) -> bool {
         self.name.starts_with("bench ")
     }
 
-    /// Cargo's option that selects it, and those of the same name in other packages.
+    /// Returns the cargo option that selects this target. The option also selects targets of the same name in other
+    /// packages.
     fn option(&self) -> String {
         match self.name.split_once(' ') {
             Some((kind, name)) => format!("--{kind}={name}"),
@@ -54,17 +55,17 @@ impl fmt::Display for Target {
     }
 }
 
-/// The program with the tests of a target.
+/// The compiled test binary of a target.
 #[derive(Debug, Clone)]
 pub(crate) struct Binary {
     pub(crate) target: Target,
     pub(crate) program: PathBuf,
-    /// Where cargo runs it: the folder of its package.
+    /// The package's directory, which cargo uses as the binary's working directory.
     pub(crate) folder: PathBuf,
 }
 
 impl Binary {
-    /// The names of the tests that these arguments select.
+    /// Returns the names of the tests that these arguments select.
     pub(crate) fn list<S: AsRef<OsStr>>(
         &self,
         arguments: impl IntoIterator<Item = S>,
@@ -79,7 +80,7 @@ impl Binary {
         if tests.is_empty() {
             return Ok(BTreeMap::new());
         }
-        // libtest prints the reason only when it passes over the test, so request a run of just these tests.
+        // libtest prints the reason only when it skips the test, so request a run of just these tests.
         let output = Run::new(&self.program).args(["--exact"]).args(&tests).output()?;
         let with_reason = |test: String| {
             let prefix = format!("test {test} ... ignored, ");
@@ -92,7 +93,7 @@ impl Binary {
     }
 }
 
-/// Makes this `cargo test` build the programs and [announce](announced) them, without running them.
+/// Makes a `cargo test` command build the test binaries without running them. Use [`announced`] to parse its output.
 pub(crate) fn only_build(cargo_test: Run, targets: &[Target]) -> Run {
     let options: BTreeSet<String> = targets.iter().map(Target::option).collect();
     cargo_test.args(options).args(["--no-run", "--message-format=json-render-diagnostics"])
@@ -105,13 +106,13 @@ pub(crate) fn find<'a>(binaries: &'a [Binary], target: &Target) -> Result<&'a Bi
         .with_context(|| format!("there is no test program {target}"))
 }
 
-/// The test programs in cargo's output.
+/// Returns the test binaries listed in cargo's JSON output.
 pub(crate) fn announced<'a>(lines: impl Iterator<Item = &'a str>) -> Result<Vec<Binary>> {
     let messages = lines.filter_map(|line| serde_json::from_str(line).ok());
     messages.filter_map(|message| binary(&message).transpose()).collect()
 }
 
-/// The test program that a JSON message of cargo announces, if any.
+/// Returns the test binary that one of cargo's JSON messages describes, if any.
 fn binary(message: &Value) -> Result<Option<Binary>> {
     let Some(program) = message["executable"].as_str().filter(|_| message["profile"]["test"] == true) else {
         return Ok(None);
@@ -123,7 +124,8 @@ fn binary(message: &Value) -> Result<Option<Binary>> {
     Ok(Some(Binary { target: target.context("a target without a name")?, program: program.into(), folder }))
 }
 
-/// The name in a package id like `path+file:///w/testkit#0.1.0` or, if the folder has another name, `…/w#election@0.1.0`.
+/// Extracts the package name from an ID such as `path+file:///w/testkit#0.1.0`. If the package and its directory have
+/// different names, the ID has the form `…/w#election@0.1.0`.
 fn package(id: &str) -> &str {
     let (folder, version) = id.split_once('#').unwrap_or((id, ""));
     version.split_once('@').map_or_else(|| folder.rsplit('/').next().unwrap_or(folder), |(name, _)| name)

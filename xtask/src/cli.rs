@@ -36,8 +36,9 @@ pub(crate) enum Task {
     /// failed tests and a summary. The full output is in target/test.log.
     ///
     /// A failed test is retried on its own if the machine stalled during the test, or if the failure concerns
-    /// timing or setup (a wait timed out, or a server did not start). If the retry passes, the test is listed
-    /// as flaky. Other failures are not retried, and a safety violation never is.
+    /// timing or setup (a wait timed out, or a server did not start). The summary lists every retried test,
+    /// and warns about those that failed without a stall. Other failures are not retried, and a safety
+    /// violation never is.
     #[command(after_help = TEST_EXAMPLES)]
     Test(TestArguments),
     /// Inject known bugs (mutants) one at a time, and check that a test catches each
@@ -45,11 +46,11 @@ pub(crate) enum Task {
     /// Applies the patches in verification/mutants to a copy of the sources, and builds that copy once. Run
     /// this command as root, because some tests need network namespaces.
     Mutants(MutantsArguments),
-    /// Run the static checks: formatting, links, architecture invariants, that the mutant patches apply, and
-    /// clippy
+    /// Run the static checks: formatting, links, the guide's code, architecture invariants, that the mutant
+    /// patches apply, and clippy
     Check {
-        /// Also lint the unit tests and each feature on its own, compile the mutants and run rustdoc. This more
-        /// than doubles the time
+        /// Also lint each feature on its own, compile the mutants and run rustdoc. This more than
+        /// doubles the time
         #[arg(long)]
         all: bool,
     },
@@ -120,7 +121,7 @@ Environment:
   TESTKIT_DIR=PATH    put the servers' directories here, not in /dev/shm or a temporary directory
   TESTKIT_SLOW=2      double the timeouts and session TTLs, for a busy machine
   DEBIAN_MIRROR=URL   download ZooKeeper 3.9 and client-go from here, if the machine is not Debian
-  CI=true             fail a test whose server is missing, instead of skipping it";
+  CI=true             fail the run if a server cannot be installed, or a test is skipped";
 
 #[cfg(test)]
 mod tests {

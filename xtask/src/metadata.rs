@@ -9,17 +9,16 @@ use crate::{binaries::Target, run::Run};
 #[derive(Debug)]
 pub(crate) struct Package {
     pub(crate) name: String,
-    /// Names of the packages it is built from: normal and build dependencies, optional ones too.
+    /// The names of the package's normal and build dependencies, including optional dependencies.
     pub(crate) dependencies: Vec<String>,
-    /// Its features.
     pub(crate) features: Vec<String>,
-    /// The targets that `cargo test` runs, besides the examples in the docs.
+    /// The targets that `cargo test` runs, excluding doc tests.
     pub(crate) tests: Vec<Target>,
     /// The benchmarks, and the test binaries whose manifest entry has `test = false`.
     pub(crate) extended_tests: Vec<Target>,
 }
 
-/// All packages of the workspace.
+/// Returns all packages of the workspace.
 pub(crate) fn packages() -> Result<Vec<Package>> {
     let metadata = Run::cargo().args(["metadata", "--no-deps", "--format-version", "1"]).output()?;
     parse(&metadata).context("cargo metadata is not as expected")

@@ -28,7 +28,7 @@ impl Run {
         Self { command }
     }
 
-    /// The cargo that runs us.
+    /// Creates a command for the cargo binary that started this process.
     pub(crate) fn cargo() -> Self {
         Self::new(env::var_os("CARGO").unwrap_or_else(|| "cargo".into()))
     }
@@ -48,7 +48,7 @@ impl Run {
         self
     }
 
-    /// Runs it with our own input and output.
+    /// Runs the command with inherited standard input and output. Fails unless the command succeeds.
     pub(crate) fn succeed(mut self) -> Result<()> {
         self.print();
         let status = self.command.status().with_context(|| self.cannot_start())?;
@@ -86,7 +86,7 @@ impl Run {
         self.command.status().is_ok_and(|status| status.success())
     }
 
-    /// Runs it, and returns its standard output.
+    /// Runs the command, and returns its standard output.
     pub(crate) fn output(mut self) -> Result<String> {
         let output = self.command.stderr(Stdio::inherit()).output().with_context(|| self.cannot_start())?;
         if !output.status.success() {
@@ -115,15 +115,15 @@ impl Run {
     }
 }
 
-/// The command as a reader would type it.
+/// Formats the command as a user would type it.
 pub(crate) fn line(command: &Command) -> String {
-    // Cargo hands us its full path; the name is what a reader can copy.
+    // `CARGO` holds a full path. Print only the file name, which is easier to read and copy.
     let program = Path::new(command.get_program()).file_name().unwrap_or_default();
     let words = [program].into_iter().chain(command.get_args());
     words.map(OsStr::to_string_lossy).collect::<Vec<_>>().join(" ")
 }
 
-/// The environment variables that cargo sets to describe the `xtask` package to this program.
+/// Returns the environment variables that cargo sets to describe the `xtask` package to this program.
 fn package_variables() -> impl Iterator<Item = OsString> {
     let names = env::vars_os().map(|(name, _)| name);
     names.filter(|name| {
@@ -131,20 +131,21 @@ fn package_variables() -> impl Iterator<Item = OsString> {
     })
 }
 
-/// Cargo's target directory, as an absolute path.
+/// Returns cargo's target directory, as an absolute path.
 pub(crate) fn target_dir() -> PathBuf {
     let target = env::var_os("CARGO_TARGET_DIR").unwrap_or_else(|| "target".into());
     env::current_dir().unwrap_or_default().join(target)
 }
 
-/// The files of the project, committed or not. A deleted file is listed until its deletion is staged.
+/// Returns the project's tracked and untracked files, except for ignored files. A deleted file is listed until its
+/// deletion is staged.
 pub(crate) fn source_files() -> Result<Vec<String>> {
     let list =
         Run::new("git").args(["ls-files", "--cached", "--others", "--exclude-standard", "-z"]).output()?;
     Ok(list.split_terminator('\0').map(str::to_owned).collect())
 }
 
-/// The full path of a program on `PATH`, or in `sbin`.
+/// Searches `PATH` and the `sbin` directories for `program`, and returns its full path.
 pub(crate) fn on_path(program: &str) -> Option<PathBuf> {
     let path = env::var_os("PATH").unwrap_or_default();
     env::split_paths(&path)

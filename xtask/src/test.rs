@@ -26,7 +26,7 @@ use suites::Suite;
 pub(crate) use suites::{FIXED_SEEDS, check, names};
 use tally::{Counts, Tally};
 
-/// What to test.
+/// The arguments of `cargo xtask test`.
 #[derive(Debug, Args)]
 pub(crate) struct TestArguments {
     /// The suite to run. `gate` has the tests that every change must pass
@@ -65,7 +65,7 @@ const SHOWN: usize = 3;
 /// The number of entries in each list of the summary.
 const LISTED: usize = 10;
 
-/// Options of the test programs that ask for their output.
+/// Test binary options that imply `--verbose`, because they request output.
 const SHOW_OUTPUT: [&str; 4] = ["--nocapture", "--no-capture", "--show-output", "--list"];
 
 /// Options with which a test binary runs exactly the tests that follow, even if they are ignored.
@@ -125,7 +125,7 @@ fn check_mutants(programs: &[Program]) -> Result<()> {
 /// Adds `test` and its options to a cargo command. All suites use the same packages, features and profile, so that no
 /// dependency is compiled twice. `bench` is excluded unless it is among `targets`, because `--lib` would build it.
 pub(crate) fn cargo_test(cargo: Run, targets: &[Target]) -> Run {
-    // A faster first build. A panic still names its line.
+    // Disable incremental compilation and debug info to speed up the first build. Panics still report line numbers.
     let cargo = by_default(by_default(cargo, "CARGO_INCREMENTAL", "0"), "CARGO_PROFILE_DEV_DEBUG", "false");
     let exclude = targets.iter().all(|target| target.package != "bench").then_some("--exclude=bench");
     cargo.args(["test", "--workspace", "--all-features"]).args(exclude)
@@ -139,7 +139,7 @@ struct Runner<'a> {
     memory: Option<&'static str>,
 }
 
-/// A test program, the arguments that select its tests, and their results.
+/// A test binary, the arguments that select its tests, and their results.
 struct Program {
     binary: Binary,
     arguments: Vec<String>,
@@ -154,7 +154,7 @@ struct Flaky {
 }
 
 impl Runner<'_> {
-    /// Returns the programs that have a selected test.
+    /// Builds `targets`, and returns the test binaries that contain at least one selected test.
     fn build(&self, targets: &[Target]) -> Result<Vec<Program>> {
         let cargo = binaries::only_build(cargo_test(self.provided.to(Run::cargo()), targets), targets);
         let built = self.console.run("build", cargo, Duration::MAX)?;
@@ -353,7 +353,7 @@ fn memory() -> Option<&'static str> {
     (room.parse::<u64>().ok()? >= 3 << 30 && !options.contains("noexec")).then_some(FOLDER)
 }
 
-/// Sets the variable, unless the user has.
+/// Sets an environment variable, unless the user has already set it.
 fn by_default(run: Run, name: &str, value: impl AsRef<OsStr>) -> Run {
     if env::var_os(name).is_none() { run.env(name, value) } else { run }
 }
@@ -364,7 +364,8 @@ mod tests {
 
     use super::{tally::tests::*, *};
 
-    /// Whether a test that has timed out passes with these further tries. All of them must be made.
+    /// Returns whether a test that timed out counts as passed, given these results of its retries. Asserts that every
+    /// result is used.
     fn passes(tries: impl IntoIterator<Item = Tally>) -> bool {
         let (mut first, mut tries) = (late(), tries.into_iter());
         repeat(&mut first, "x", || tries.next().context("one try too many")).unwrap();

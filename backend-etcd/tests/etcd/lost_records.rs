@@ -88,7 +88,7 @@ async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
     let key = records(&etcd, "/election/billing/", 1).await?.remove(0).key;
     let admin = etcd.admin().await?;
     admin.delete(&key).await?;
-    // etcd evaluates the comparison, so it fails even before we notice the loss.
+    // etcd evaluates the fence's comparison, so the transaction fails even before the leader notices the loss.
     let txn = election_etcd::etcd_client::Txn::new().when([fence.compare()]).and_then(write("two"));
     let url = format!("http://{}", etcd.endpoints()[0]);
     let mut client = election_etcd::etcd_client::Client::connect([url], None).await?;

@@ -126,17 +126,17 @@ pub(crate) async fn records(etcd: &Etcd, prefix: &str, count: usize) -> Result<V
     .await
 }
 
-/// The number of messages that the server has received: unary requests, and messages on streams.
+/// Returns the number of messages that the server has received: unary requests, and messages on streams.
 pub(crate) async fn requests(etcd: &Etcd) -> Result<f64> {
     etcd.metric(0, "grpc_server_msg_received_total").await
 }
 
-/// The number of RPCs that the server has started. Messages on open streams do not count.
+/// Returns the number of RPCs that the server has started. Messages on open streams do not count.
 pub(crate) async fn calls(etcd: &Etcd) -> Result<f64> {
     etcd.metric(0, "grpc_server_started_total").await
 }
 
-/// The number of calls of a method that the server has started.
+/// Returns the number of calls to `method` that the server has started.
 pub(crate) async fn started(etcd: &Etcd, method: &str) -> Result<f64> {
     let metrics = etcd.metrics(0).await?;
     let method = format!("grpc_method={method:?}");

@@ -317,7 +317,7 @@ async fn the_permission_for_one_election_suffices_to_campaign_and_errors_name_th
     Ok(())
 }
 
-/// The number of logins that the server has handled.
+/// Returns the number of logins that the server has handled.
 async fn logins(etcd: &Etcd) -> Result<f64> {
     started(etcd, "Authenticate").await
 }

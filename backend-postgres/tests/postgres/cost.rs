@@ -39,7 +39,8 @@ fn requests(postgres: &Postgres) -> Result<Vec<(String, f64)>> {
     Ok(fs::read_to_string(postgres.node(0).log())?.lines().filter_map(request).collect())
 }
 
-/// Returns the functions that were called after the first `skip` requests, once the server is quiet.
+/// Waits for a third of the TTL, then returns the sorted names of the SQL functions that were called after the first
+/// `skip` requests.
 async fn calls(postgres: &Postgres, skip: usize) -> Result<Vec<String>> {
     sleep(ttl() / 3).await;
     let mut functions: Vec<_> =
@@ -93,7 +94,7 @@ async fn a_join_that_was_never_sent_is_not_withdrawn() -> Result<()> {
     Ok(())
 }
 
-/// `docs/choosing.md` quotes what this prints.
+/// `docs/choosing.md` quotes the measurements that this test prints.
 #[tokio::test]
 #[ignore = "extended: measures resource use"]
 async fn holding_a_thousand_elections_takes_as_many_requests_and_writes_as_holding_one() -> Result<()> {
@@ -120,7 +121,7 @@ async fn holding_a_thousand_elections_takes_as_many_requests_and_writes_as_holdi
     Ok(())
 }
 
-/// `docs/choosing.md` quotes what this prints.
+/// `docs/choosing.md` quotes the measurements that this test prints.
 #[tokio::test]
 #[ignore = "extended: measures resource use"]
 async fn waiting_in_a_thousand_elections_takes_as_many_requests_and_writes_as_waiting_in_one() -> Result<()> {

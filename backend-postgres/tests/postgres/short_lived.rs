@@ -61,7 +61,7 @@ async fn short_campaigns_never_outlast_a_leader_that_renews() -> Result<()> {
     let ended = timeout(leader.timing().ttl * 3 / 2, relay(&postgres.endpoints()[0], &leader, false)).await;
     let is_replaced = ended.ok().transpose()?.is_some();
     let claim = leader.check();
-    // Any other loss means that its session was ended before its deadline.
+    // `Unproven` means a late renewal. Any other loss means that the leader's session was ended before its deadline.
     ensure!(claim != Err(Loss::Unproven), "TIMING: the leader did not renew in time");
     ensure!(!is_replaced && claim.is_ok(), "SAFETY BROKEN: {leader:?} was outlasted");
     shows(&postgres, "SELECT count(*) > 0 FROM election.sessions WHERE left_ms < ttl_ms", "t").await

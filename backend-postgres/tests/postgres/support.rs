@@ -83,7 +83,7 @@ pub(crate) async fn client(url: &str) -> Result<Client> {
     Ok(client)
 }
 
-/// The adapter for tokio-postgres.
+/// Returns the adapter for tokio-postgres.
 pub(crate) fn adapter(url: &str) -> Result<(tokio_postgres::Config, NoTls)> {
     Ok((url.parse()?, NoTls))
 }

@@ -1,5 +1,5 @@
-//! Tests the Raft backend against real members, each in its own process. Tests that saturate the machine are
-//! separate binaries: `failover`, `flood`, `many_elections` and `many_sessions`.
+//! Tests the Raft backend against real members, each in its own process. Tests that take measurements or
+//! saturate the machine are separate binaries: `failover`, `flood`, `many_elections` and `many_sessions`.
 #![cfg(target_os = "linux")]
 
 mod bad_links;

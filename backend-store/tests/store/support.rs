@@ -19,7 +19,7 @@ pub(crate) const PATIENCE: Duration = Duration::from_secs(30);
 pub(crate) const LONG_TTL: Duration = Duration::from_secs(600);
 
 /// Generates the tests `NAME::redis` and `NAME::valkey` from `async fn NAME(RedisOptions) -> Result<()>`.
-/// Both are extended tests, but with `in_ci` CI runs the one on Redis.
+/// Both are extended tests by default. Pass `in_ci` to run the Redis test in CI.
 macro_rules! on_redis_and_valkey {
     ($test:ident) => {
         $crate::support::on_redis_and_valkey!($test, in_ci #[ignore = "extended: exceeds CI's time budget"]);

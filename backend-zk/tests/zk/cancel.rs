@@ -153,7 +153,7 @@ async fn a_resign_that_cannot_be_confirmed_ends_within_the_timeout() {
     let began = tokio::time::Instant::now();
     let resigning = leader.resign();
     tokio::pin!(resigning);
-    // The leadership ends at the call, without waiting for the confirmation.
+    // The leadership ends as soon as `resign` is called, without waiting for the server's confirmation.
     assert!(futures::poll!(&mut resigning).is_pending());
     assert!(handle.check().is_err(), "SAFETY BROKEN: the check of an ended leadership succeeds");
     let error = within("the resignation", resigning).await.unwrap_err();

@@ -75,7 +75,8 @@ async fn connect_says_why_the_handshake_fails() {
             loop {
                 match connect(&zk, authority, own).await {
                     Err(error) => return error,
-                    // On a busy machine the diagnosis may time out.
+                    // On a busy machine, `connect` may time out while diagnosing the handshake failure. It then
+                    // returns a coordinator without a session, so try again.
                     Ok(coordinator) => assert_eq!(coordinator.session_id(), None),
                 }
             }

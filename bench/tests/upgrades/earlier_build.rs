@@ -51,7 +51,7 @@ fn build(commit: &str) -> Result<PathBuf> {
         "--bin",
         "driver",
     ]);
-    // Including a test gives the dependencies the same features as in the test build.
+    // Also build a test target, so that the dependencies get the same features as in the test build.
     cargo.args(["--test", "upgrades"]);
     cargo.env("CARGO_TARGET_DIR", folder.join("target")).env("CARGO_BUILD_BUILD_DIR", target);
     // The wrapper changes the crates' hashes, so that the two workspaces' identically named

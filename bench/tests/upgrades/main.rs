@@ -15,7 +15,7 @@ use serde_json::Value;
 use testkit::{Backend, until, within};
 use tokio::time::sleep;
 
-/// Long enough to join the queue, and for a wrongly elected candidate to report it.
+/// A delay long enough for a candidate to join the queue, and to report a leadership that it wrongly acquired.
 const A_WHILE: Duration = Duration::from_millis(500);
 
 /// The TTL of every session, long enough for a busy machine.
@@ -110,7 +110,7 @@ impl Build {
     }
 }
 
-/// `a` leads while `b` waits, and resigns. Then `b` leads while `a` waits, and is killed.
+/// Tests two handovers: `a` resigns while `b` waits, and then `b` is killed while `a` waits.
 async fn take_turns(environment: &Environment, election: &str, a: &Path, b: &Path) -> Result<()> {
     let mut last = 0;
     let mut a = Build::start(environment, a, election, "a").await?;
@@ -127,7 +127,7 @@ async fn take_turns(environment: &Environment, election: &str, a: &Path, b: &Pat
     a.candidate.end().await
 }
 
-/// The builds take turns in both orders, with a separate election for each order.
+/// Runs [`take_turns`] with the builds in both orders, using a separate election for each order.
 async fn contend(environment: &Environment, [earlier, present]: [&Path; 2]) -> Result<()> {
     tokio::try_join!(
         take_turns(environment, "earlier-first", earlier, present),
@@ -182,8 +182,8 @@ async fn work_together(environment: &Environment, [earlier, present]: [&Path; 2]
         .map(drop)
 }
 
-/// The earlier build is elected before the current build first uses the service. It must keep leading until
-/// it resigns in favour of the current build.
+/// Checks that a leader of the earlier build keeps leading when the current build first uses the service, and that the
+/// leader can then resign in favour of the current build.
 async fn upgrade_the_clients_of(backend: Backend) -> Result<()> {
     let (environment, [earlier, present]) = start(backend, 1).await?;
     let mut leader = Build::start(&environment, earlier, "e", "earlier").await?;

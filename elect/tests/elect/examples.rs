@@ -28,7 +28,7 @@ async fn appears(file: &Path, text: &str) -> Result<String> {
     found.await.with_context(read)
 }
 
-/// The tokens in the output of worker.py.
+/// Returns the tokens in the output of worker.py.
 fn tokens(output: &str) -> Vec<u64> {
     output.lines().filter_map(|line| line.split_once("an invoice with token ")?.1.parse().ok()).collect()
 }

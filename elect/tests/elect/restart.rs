@@ -24,12 +24,13 @@ fn revoke_container(options: &[&'static str]) -> Vec<&'static str> {
     [&CONTAINER[..], &["env", "TMPDIR=.", ELECT, "revoke"], options, &["--"]].concat()
 }
 
-/// A URL whose sessions cannot expire during a test.
+/// Returns a URL whose sessions cannot expire during a test.
 fn url_with_default_linger(site: &Site) -> String {
     site.url() + "&ttl=5m&margin=10ms"
 }
 
-/// The same without a linger, which would hide a session that is ended too early.
+/// Like [`url_with_default_linger`], but with `lock_linger=0s`. The default delay would hide a session that is ended
+/// too early.
 fn url(site: &Site) -> String {
     url_with_default_linger(site) + "&lock_linger=0s"
 }

@@ -41,8 +41,8 @@ pub(crate) const ELECT: &str = env!("CARGO_BIN_EXE_elect");
 pub(crate) const PATIENCE: Duration = Duration::from_secs(60);
 
 /// Generates tests from `async fn NAME(Site) -> Result<()>`, one for every backend or for each listed
-/// backend. The tests are named `NAME::etcd` and so on. Only the test on Raft runs in CI, unless an `#[ignore]`
-/// attribute precedes the name.
+/// backend. The tests are named `NAME::etcd` and so on. Without a list, CI runs only the Raft test, and an
+/// `#[ignore]` attribute before the name excludes that test too. With a list, all tests are extended tests.
 macro_rules! on_backends {
     ($(#[$on_raft:meta])? $test:ident) => {
         mod $test {
@@ -117,7 +117,7 @@ impl Site {
         Self::any().await
     }
 
-    /// The path of a file in the test's directory.
+    /// Returns the path of a file in the test's directory.
     pub(crate) fn path(&self, name: &str) -> PathBuf {
         self.folder.path().join(name)
     }
@@ -194,7 +194,7 @@ impl Site {
         Ok(standby)
     }
 
-    /// The number of candidates in the election `e` at this moment.
+    /// Returns the current number of candidates in the election `e`.
     pub(crate) async fn queue_length(&self) -> Result<usize> {
         Ok(self.records(&self.election("e")).await?.len())
     }

@@ -21,7 +21,8 @@ fn error_in(output: &str) -> &str {
     output.lines().find(|line| line.starts_with("error: ")).unwrap_or("no error")
 }
 
-/// Checks the verdict, and that each of the nine faults left work for the idempotency key or for the shutdown.
+/// Checks that the demo charges every invoice exactly once. Each of its nine faults must interrupt a charge, which is
+/// then either recorded during a graceful shutdown or retried with the same idempotency key.
 async fn every_invoice_is_charged_once(billing: &mut Command) {
     let (code, output) = run(billing).await;
     assert!(!output.contains("TWICE") && !output.contains("DOES NOT MATCH"), "SAFETY BROKEN: {output}");

@@ -64,7 +64,7 @@ async fn a_declined_or_rejected_invoice_does_not_block_the_others() -> Result<()
     let _running = fixture.start_all(REPLICA, &[url])?;
     fixture.until("string_agg(status, ' ' ORDER BY id) = 'declined open paid' FROM invoices").await?;
 
-    // New invoices do not displace a retry either, however many keep arriving.
+    // The rejected invoice must still be retried while a large backlog of new invoices is waiting.
     fixture.sql("UPDATE invoices SET due = now(), failures = 0 WHERE id = 2").await?;
     fixture.add_work(100_000).await?;
     fixture.until("failures > 0 FROM invoices WHERE id = 2").await

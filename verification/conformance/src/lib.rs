@@ -43,7 +43,8 @@
 //!     }
 //! }
 //!
-//! conformance_tests!(my_fixture); // a `#[test]` per law: campaign::a_sole_candidate_is_elected, …
+//! // A `#[test]` per law, except for the topics that need optional methods of `Fixture`.
+//! conformance_tests!(my_fixture, without = [leaks, restart, session_file]);
 //! # fn main() {}
 //! ```
 

@@ -11,7 +11,7 @@ use election_core::memory::Service;
 use election_core::session_file::SessionFile;
 use election_core::{Coordinator, ElectionName, FencingToken, memory};
 
-/// Long enough that two busy cores miss no renewal. Multiplied by `TESTKIT_SLOW`.
+/// The session TTL, multiplied by `TESTKIT_SLOW`. It is long enough that a busy two-core machine misses no renewal.
 static TTL: LazyLock<Duration> = LazyLock::new(|| {
     let slow = std::env::var("TESTKIT_SLOW").ok().and_then(|times| times.parse().ok());
     Duration::from_millis(1500) * slow.unwrap_or(1)
@@ -19,7 +19,7 @@ static TTL: LazyLock<Duration> = LazyLock::new(|| {
 
 struct Memory(Service);
 
-/// Every law gets its own service, which is cheap.
+/// Creates a new service for each conformance test, because an in-memory service is cheap.
 async fn memory(_needs: Needs) -> Memory {
     Memory(Service::builder().ttl(*TTL).build().expect("a valid TTL"))
 }

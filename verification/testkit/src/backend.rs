@@ -53,7 +53,7 @@ const ZK_TICK: Duration = Duration::from_millis(100);
 const ZK_SYNC_LIMIT: u32 = 30;
 
 impl Backend {
-    /// The name in URLs and on command lines.
+    /// Returns the backend's name, as used in URLs and on command lines.
     pub fn name(self) -> &'static str {
         match self {
             Self::Etcd => "etcd",
@@ -68,12 +68,12 @@ impl Backend {
         }
     }
 
-    /// Whether its servers are members that an application can embed.
+    /// Returns whether an application can embed the backend's servers in its own processes.
     pub fn is_embedded(self) -> bool {
         matches!(self, Self::Raft | Self::Paxos)
     }
 
-    /// The sessions' TTL.
+    /// Returns the session TTL for `tuning`.
     pub fn ttl(self, tuning: Tuning) -> Duration {
         Duration::from_millis(match (self, tuning) {
             (Self::Etcd | Self::Zk | Self::Postgres, Tuning::Harsh)
@@ -90,15 +90,16 @@ impl Backend {
         })
     }
 
-    /// The time the servers may need to elect their own leader once a majority is connected. `Fast` gets the same bound
-    /// as `Harsh`, because it is no faster on a busy machine.
+    /// Returns the maximum time that the servers need to elect their own leader once a majority is connected. `Fast`
+    /// gets the same bound as `Harsh`, because it is no faster on a busy machine.
     pub fn failover(self, tuning: Tuning) -> Duration {
         match (self, tuning) {
             // Without pre-vote, a returning member disrupts the first election, so allow for two. The new leader also
             // extends every lease by one election timeout.
             (Self::Etcd, Tuning::Usual) => Duration::from_secs(5),
             (Self::Etcd, _) => ETCD_ELECTION * 5,
-            // Its etcd elects. A candidate that died in the queue may also hold up the others for a TTL.
+            // Kubernetes waits for its etcd cluster to elect a leader. A candidate that died in the queue may also
+            // block the other candidates for one TTL.
             (Self::Kubernetes, _) => Self::Etcd.failover(tuning) + self.ttl(tuning),
             // Five ticks of 2 s.
             (Self::Zk, Tuning::Usual) => Duration::from_secs(10),
@@ -106,7 +107,8 @@ impl Backend {
             // A new epoch elects no leader for `max_ttl`, which the tests set to the TTL.
             (Self::Postgres | Self::Redis, _) => self.ttl(tuning),
             (Self::S3, _) => Duration::ZERO,
-            // Two elections of the profile `fast`. On Paxos, a fault that forces a founding lasts until that is over.
+            // Allow for two elections with the `fast` profile. If a fault forces a Paxos group to bootstrap again, the
+            // fault lasts until the bootstrap is complete, so that time is not included here.
             (Self::Raft | Self::Paxos | Self::Memory, _) => Duration::from_millis(500),
         }
     }
@@ -119,7 +121,7 @@ impl fmt::Display for Backend {
 }
 
 impl Tuning {
-    /// The settings of one etcd server.
+    /// Returns the options for a single etcd server.
     pub fn etcd(self) -> EtcdOptions {
         match self {
             Self::Harsh => EtcdOptions::new().timing(Duration::from_millis(50), ETCD_ELECTION),
@@ -128,7 +130,7 @@ impl Tuning {
         }
     }
 
-    /// The settings of one ZooKeeper server.
+    /// Returns the options for a single ZooKeeper server.
     pub fn zk(self) -> ZkOptions {
         match self {
             Self::Harsh => ZkOptions::new().tick(ZK_TICK).limits(100, ZK_SYNC_LIMIT),
@@ -137,12 +139,12 @@ impl Tuning {
         }
     }
 
-    /// The heartbeat of an embedded Paxos group: that of the Raft profile.
+    /// Returns the heartbeat interval of an embedded Paxos group, which equals that of the Raft profile.
     pub fn paxos_heartbeat(self) -> &'static str {
         if self == Self::Fast { "10ms" } else { "30ms" }
     }
 
-    /// The timing of an embedded Raft group.
+    /// Returns the name of the timing profile for an embedded Raft group.
     pub fn raft_profile(self) -> &'static str {
         if self == Self::Fast { "lan" } else { "fast" }
     }

@@ -28,25 +28,25 @@ use crate::{
     until,
 };
 
-/// How long an administrator's request is retried: servers refuse some while they start or elect a leader.
+/// How long an admin request is retried. Servers reject some requests while they start or elect a leader.
 const RETRY_FOR: Duration = Duration::from_secs(20);
 
-/// The attempts at starting a proxy: a free port may be taken before it is bound.
+/// The number of attempts to start a proxy. Another process may take a free port before the proxy binds it.
 const TRIES: usize = 5;
 
-/// The laws' [`Fixture`] on a [`Service`].
+/// A [`Fixture`] that runs the conformance tests on a [`Service`].
 pub struct ServerFixture<S> {
     service: Arc<S>,
     root: String,
     connect: Connect,
 }
 
-/// Makes a process's coordinator from its URL.
+/// A function that creates a process's coordinator from a URL.
 pub type Connect = fn(String) -> BoxFuture<'static, election::Result<Coordinator>>;
 
 impl<S: Service> ServerFixture<S> {
-    /// A fixture whose elections live under a root (path prefix) that no other fixture of this program uses. With
-    /// `RUST_LOG` set, the backends' logs are printed with the output of a law that fails.
+    /// Creates a fixture whose elections are under a root (path prefix) that no other fixture in this test binary uses.
+    /// If `RUST_LOG` is set, the output of a failed test includes the backends' logs.
     pub fn new(service: S) -> Self {
         crate::log::install();
         static NEXT: AtomicU32 = AtomicU32::new(0);
@@ -58,13 +58,14 @@ impl<S: Service> ServerFixture<S> {
         }
     }
 
-    /// Replaces `election::connect`, as with a client of the application.
+    /// Uses `connect` instead of `election::connect`, for example to test with an application's existing client.
     #[must_use]
     pub fn connecting_with(self, connect: Connect) -> Self {
         Self { connect, ..self }
     }
 
-    /// `url` makes its URL from the addresses of its proxies.
+    /// Starts a process with one proxy per server. `url` builds the process's URL from the comma-separated addresses of
+    /// the proxies.
     async fn start_process(&self, url: impl FnOnce(&str) -> String) -> Box<dyn Process> {
         let mut links = Vec::new();
         for server in self.service.endpoints() {
@@ -141,12 +142,12 @@ impl<S: Service> Fixture for ServerFixture<S> {
     }
 
     fn failover_bound(&self) -> Duration {
-        // Slack for running all servers and several laws on two cores.
+        // Add a margin, because all servers and several tests may share two cores.
         self.service.failover_bound() + slowed(Duration::from_millis(500))
     }
 
     fn unreachable_bound(&self) -> Duration {
-        // The processes' timeouts, for opening a session and for the request after it.
+        // Covers two timeouts of a process: one for opening a session, and one for the request that follows.
         slowed(Duration::from_secs(8))
     }
 
@@ -196,7 +197,7 @@ struct ServerProcess<S> {
     coordinator: Coordinator,
     /// One proxy per server.
     links: Vec<Proxy>,
-    /// Once set, its links are never healed.
+    /// Whether the process has crashed. `heal` does not restore the links of a crashed process.
     crashed: AtomicBool,
 }
 
@@ -246,7 +247,7 @@ impl<S: Service> Process for ServerProcess<S> {
     }
 }
 
-/// The laws on etcd, with the shortest sessions that default flags grant.
+/// Fixtures for etcd. Sessions use the shortest TTL that etcd grants with its default flags.
 #[cfg(feature = "etcd")]
 pub mod etcd {
     use election_conformance::Needs;
@@ -257,7 +258,7 @@ pub mod etcd {
         service::{EtcdService, Shared, slowed},
     };
 
-    /// One server of the oldest etcd that we support.
+    /// Returns a fixture with one server of the oldest supported etcd release.
     ///
     /// # Panics
     /// If etcd is missing or does not start.
@@ -266,19 +267,19 @@ pub mod etcd {
         fixture(&SERVER, needs, EtcdOptions::new().oldest()).await
     }
 
-    /// One server of the current release.
+    /// Returns a fixture with one server of the current release.
     ///
     /// # Panics
-    /// As [`oldest`].
+    /// Under the same conditions as [`oldest`].
     pub async fn single(needs: Needs) -> ServerFixture<EtcdService> {
         static SERVER: Shared<Etcd> = Shared::new();
         fixture(&SERVER, needs, EtcdOptions::new()).await
     }
 
-    /// Three servers of the current release.
+    /// Returns a fixture with three servers of the current release.
     ///
     /// # Panics
-    /// As [`oldest`].
+    /// Under the same conditions as [`oldest`].
     pub async fn cluster(needs: Needs) -> ServerFixture<EtcdService> {
         static SERVERS: Shared<Etcd> = Shared::new();
         fixture(&SERVERS, needs, EtcdOptions::new().nodes(3)).await
@@ -295,7 +296,7 @@ pub mod etcd {
     }
 }
 
-/// The laws on ZooKeeper, with sessions of 20 ticks, the longest that it grants.
+/// Fixtures for ZooKeeper. The session timeout is 20 ticks, the longest that ZooKeeper grants.
 #[cfg(feature = "zk")]
 pub mod zk {
     use std::time::Duration;
@@ -308,7 +309,7 @@ pub mod zk {
         zk::{Zk, ZkOptions},
     };
 
-    /// One server of the oldest ZooKeeper that we support.
+    /// Returns a fixture with one server of the oldest supported ZooKeeper release.
     ///
     /// # Panics
     /// If ZooKeeper is missing or does not start.
@@ -317,13 +318,13 @@ pub mod zk {
         fixture(&SERVER, needs, ZkOptions::new().oldest(), 100).await
     }
 
-    /// Three servers of the current release.
+    /// Returns a fixture with three servers of the current release.
     ///
     /// # Panics
-    /// As [`oldest`].
+    /// Under the same conditions as [`oldest`].
     pub async fn ensemble(needs: Needs) -> ServerFixture<ZkService> {
         static SERVERS: Shared<Zk> = Shared::new();
-        // Long ticks: while other laws start their servers, a response can take up to half a second.
+        // Use long ticks, because a response can take up to half a second while other tests start their servers.
         fixture(&SERVERS, needs, ZkOptions::new().nodes(3), 300).await
     }
 
@@ -340,7 +341,7 @@ pub mod zk {
     }
 }
 
-/// The laws on PostgreSQL.
+/// Fixtures for PostgreSQL.
 #[cfg(feature = "postgres")]
 pub mod postgres {
     use std::time::Duration;
@@ -355,7 +356,7 @@ pub mod postgres {
 
     const TTL: Duration = Duration::from_millis(1600);
 
-    /// One server.
+    /// Returns a fixture that connects directly to one server.
     ///
     /// # Panics
     /// If Postgres is missing or does not start.
@@ -363,10 +364,10 @@ pub mod postgres {
         ServerFixture::new(PostgresService::new(server(needs).await, None, slowed(TTL)))
     }
 
-    /// The same behind a PgBouncer in transaction mode, where there are no notifications.
+    /// Returns a fixture that connects through PgBouncer in transaction mode, which does not support notifications.
     ///
     /// # Panics
-    /// As [`direct`].
+    /// If Postgres or PgBouncer is missing or does not start.
     pub async fn pooled() -> ServerFixture<PostgresService> {
         let server = server(Needs::Shared).await;
         let pooler = PgBouncer::start(&server, 3).await.expect("PgBouncer");
@@ -379,7 +380,7 @@ pub mod postgres {
     }
 }
 
-/// The laws on Kubernetes.
+/// Fixtures for Kubernetes.
 #[cfg(feature = "kubernetes")]
 pub mod kubernetes {
     use std::time::Duration;
@@ -392,7 +393,7 @@ pub mod kubernetes {
         service::{Shared, slowed},
     };
 
-    /// A namespace on one API server.
+    /// Returns a fixture that uses its own namespace on one API server.
     ///
     /// # Panics
     /// If the server is missing or does not start.
@@ -404,7 +405,7 @@ pub mod kubernetes {
     }
 }
 
-/// The laws on Redis and Valkey.
+/// Fixtures for Redis and Valkey.
 #[cfg(feature = "redis")]
 pub mod redis {
     use std::time::Duration;
@@ -417,7 +418,7 @@ pub mod redis {
         service::{Shared, slowed},
     };
 
-    /// One Redis server.
+    /// Returns a fixture with one Redis server.
     ///
     /// # Panics
     /// If the server is missing or does not start.
@@ -426,10 +427,10 @@ pub mod redis {
         fixture(&SERVER, needs, RedisOptions::new()).await
     }
 
-    /// One Valkey server.
+    /// Returns a fixture with one Valkey server.
     ///
     /// # Panics
-    /// As [`server`].
+    /// If the server is missing or does not start.
     pub async fn valkey(needs: Needs) -> ServerFixture<RedisService> {
         static SERVER: Shared<Redis> = Shared::new();
         fixture(&SERVER, needs, RedisOptions::new().valkey()).await
@@ -448,7 +449,7 @@ pub mod redis {
     }
 }
 
-/// The laws on MinIO.
+/// Fixtures for MinIO.
 #[cfg(feature = "s3")]
 pub mod minio {
     use std::time::Duration;
@@ -461,7 +462,7 @@ pub mod minio {
         service::{Shared, slowed},
     };
 
-    /// A prefix on one server.
+    /// Returns a fixture that uses its own key prefix on one server.
     ///
     /// # Panics
     /// If the server is missing or does not start.
@@ -472,7 +473,7 @@ pub mod minio {
     }
 }
 
-/// The laws on the embedded groups, with TLS between all processes.
+/// Fixtures for embedded Raft and Paxos groups, with TLS between all processes.
 #[cfg(feature = "raft")]
 pub mod raft {
     use std::env;
@@ -498,10 +499,10 @@ pub mod raft {
         until,
     };
 
-    /// Longer than the profile's TTL, because debug builds of the members and several laws share two cores.
+    /// Longer than the profile's TTL, because debug builds of the members and several tests share two cores.
     const TTL: Duration = Duration::from_millis(1600);
 
-    /// The size of the groups: `RAFT_MEMBERS`, or three.
+    /// Returns the number of members in a group: the value of `RAFT_MEMBERS`, or 3 by default.
     ///
     /// # Panics
     /// If `RAFT_MEMBERS` is not a number.
@@ -509,11 +510,11 @@ pub mod raft {
         env::var("RAFT_MEMBERS").map_or(3, |count| count.parse().expect("RAFT_MEMBERS is a number"))
     }
 
-    /// A fixture whose processes are clients of a group. `program` is the path of `testkit-raft-node`. The group is
-    /// shared, so `members` must be the same in all calls of a test binary.
+    /// Returns a fixture whose processes are clients of a Raft group. `program` is the path of `testkit-raft-node`. The
+    /// group is shared, so `members` must be the same in all calls of a test binary.
     ///
     /// # Panics
-    /// When the group does not form.
+    /// If the group fails to bootstrap.
     pub async fn clients(members: usize, needs: Needs, program: &str) -> ServerFixture<RaftService> {
         static GROUP: Shared<RaftCluster> = Shared::new();
         let options = RaftOptions::new(Path::new(program)).nodes(members).secure();
@@ -524,10 +525,11 @@ pub mod raft {
         ServerFixture::new(RaftService::over(members, ttl).await.expect("a valid configuration"))
     }
 
-    /// The same on a Paxos group of three. `program` is the path of `testkit-paxos-node`.
+    /// Returns a fixture whose processes are clients of a Paxos group with three members. `program` is the path of
+    /// `testkit-paxos-node`.
     ///
     /// # Panics
-    /// When the group is not founded.
+    /// If the group fails to bootstrap.
     pub async fn paxos_clients(needs: Needs, program: &str) -> ServerFixture<RaftService> {
         static GROUP: Shared<RaftCluster> = Shared::new();
         let options = RaftOptions::paxos(program).secure();
@@ -539,11 +541,11 @@ pub mod raft {
 
     /// A fixture whose first process embeds the group leader; later processes are clients.
     ///
-    /// Every law gets its own group inside the test process, so the first process's requests never use the network.
+    /// Every test gets its own group inside the test process, so the first process's requests never use the network.
     /// This fixture cannot cut links or stop the service.
     pub struct Members {
         admin: Admin,
-        /// The group leader, until a law asks for its first process.
+        /// The group leader, until a test asks for its first process.
         leader: Mutex<Option<Coordinator>>,
         /// The other members, which keep the group alive after the first process has closed.
         _others: Vec<Coordinator>,
@@ -554,10 +556,10 @@ pub mod raft {
     }
 
     impl Members {
-        /// Forms a group of Raft or Paxos.
+        /// Bootstraps a Raft or Paxos group in this process.
         ///
         /// # Errors
-        /// When it does not form.
+        /// If the group fails to bootstrap.
         pub async fn form(backend: Backend) -> Result<Self> {
             static CERTIFICATES: OnceLock<RaftCertificates> = OnceLock::new();
             let count = members();

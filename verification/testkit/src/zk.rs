@@ -27,10 +27,12 @@ use crate::{
     until,
 };
 
-/// ZooKeeper from the distribution, its log library, and what its TLS needs beyond the class path in its own manifest.
+/// The distribution's ZooKeeper jar, its logging jars, and the Netty jars that TLS needs but the manifest of
+/// `zookeeper.jar` does not list.
 const JARS: [&str; 5] = ["zookeeper", "log4j-1.2", "slf4j-log4j12", "netty-codec", "netty-resolver"];
 
-/// Small heap, the cheapest collector and compiler: a test server starts in 0.6 s instead of 1.5.
+/// JVM options for a fast start: a small heap, the serial garbage collector and only the first JIT tier. A test server
+/// starts in 0.6 s instead of 1.5 s.
 const TEST_JVM: &[&str] = &["-Xmx256m", "-XX:+UseSerialGC", "-XX:TieredStopAtLevel=1"];
 
 /// See [`ZkOptions::measured`].
@@ -45,7 +47,7 @@ log4j.logger.org.apache.zookeeper.server.NIOServerCnxn=WARN, out
 log4j.additivity.org.apache.zookeeper.server.NIOServerCnxn=false
 ";
 
-/// How a [`Zk`] is started. The default is one server of the current release with the usual settings.
+/// Options for starting a [`Zk`]. The default is one server of the current release with standard settings.
 #[derive(Clone, Debug)]
 #[must_use]
 pub struct ZkOptions {
@@ -77,7 +79,7 @@ impl Default for ZkOptions {
 }
 
 impl ZkOptions {
-    /// One server with ticks of 2 s, so sessions of 4 s and more.
+    /// Returns the options for one server with a 2 s tick, which allows session timeouts of 4 s or more.
     pub fn new() -> Self {
         Self::default()
     }
@@ -87,35 +89,36 @@ impl ZkOptions {
         Self { oldest: true, ..self }
     }
 
-    /// An ensemble of that many servers on loopback.
+    /// Runs an ensemble of `nodes` servers on the loopback interface.
     pub fn nodes(self, nodes: usize) -> Self {
         self.on(vec![Host::loopback(); nodes])
     }
 
-    /// An ensemble with one server on each host.
+    /// Runs an ensemble with one server on each host.
     pub fn on(self, hosts: Vec<Arc<Host>>) -> Self {
         Self { hosts, ..self }
     }
 
-    /// Ticks of 100 ms: sessions from 200 ms to 2 s.
+    /// Uses a 100 ms tick, which allows session timeouts from 200 ms to 2 s.
     pub fn fast(self) -> Self {
         // `initLimit` and `syncLimit`, in ticks. A follower needs far longer than a session to start, hence 100. It
         // must give up on a silent leader within the shortest session, or its clients lose their sessions, hence 2.
         self.tick(Duration::from_millis(100)).limits(100, 2)
     }
 
-    /// As in production: the JVM's usual compiler and collector, and the heap that ZooKeeper's scripts give it. It starts
-    /// more slowly, and is faster when it has run for a while.
+    /// Uses production JVM settings, for benchmarks: the default JIT compiler and garbage collector, and the heap size
+    /// from ZooKeeper's scripts. The server starts more slowly, but is faster once it has warmed up.
     pub fn measured(self) -> Self {
         Self { measured: true, ..self }
     }
 
-    /// The length of a tick: session timeouts are negotiated to 2–20 of them.
+    /// Sets `tickTime`. The server grants session timeouts of 2 to 20 ticks.
     pub fn tick(self, tick: Duration) -> Self {
         Self { tick, ..self }
     }
 
-    /// How many ticks a follower may take to join its leader, and how many it may be out of touch.
+    /// Sets `initLimit` and `syncLimit`: the number of ticks that a follower may take to join its leader, and the
+    /// number of ticks that a follower may be out of contact with its leader.
     pub fn limits(self, init_limit: u32, sync_limit: u32) -> Self {
         Self { init_limit, sync_limit, ..self }
     }
@@ -128,8 +131,8 @@ impl ZkOptions {
             .line("enforce.auth.enabled=true\nenforce.auth.schemes=sasl\nfips-mode=false")
     }
 
-    /// Refuses every request of a session that has not authenticated with the `digest` scheme, with any name: see
-    /// [`ZkAdmin::protect`](admin::ZkAdmin::protect).
+    /// Rejects every request from a session that has not authenticated with the `digest` scheme. Any user name is
+    /// accepted. To restrict a znode to one user, see [`ZkAdmin::protect`](admin::ZkAdmin::protect).
     pub fn enforce_digest(self) -> Self {
         self.line("enforce.auth.enabled=true\nenforce.auth.schemes=digest")
     }
@@ -139,19 +142,20 @@ impl ZkOptions {
         Self { certificates: Some(certificates.clone()), ..self }
     }
 
-    /// One more line of the configuration file, e.g. `maxClientCnxns=2`.
+    /// Adds a line to every server's configuration file, such as `maxClientCnxns=2`.
     pub fn line(mut self, line: impl Into<String>) -> Self {
         self.extra.push(None, line);
         self
     }
 
-    /// One more line for server `i`. If a setting appears twice, the last one wins.
+    /// Adds a line to the configuration file of server `i`. If a setting appears twice, the last one wins.
     pub fn line_of(mut self, i: usize, line: impl Into<String>) -> Self {
         self.extra.push(Some(i), line);
         self
     }
 
-    /// Java's class path for such a server. `home` is the folder with the settings of its log.
+    /// Returns the Java class path for a server with these options. `home` is the directory that contains
+    /// `log4j.properties`.
     pub fn class_path(&self, home: &Path) -> String {
         let mut jars: Vec<PathBuf> = JARS.into_iter().filter_map(need::jar).collect();
         if !self.oldest {
@@ -161,18 +165,19 @@ impl ZkOptions {
         jars.iter().map(|jar| jar.display().to_string()).collect::<Vec<_>>().join(":")
     }
 
-    /// The length of a tick.
+    /// Returns the length of a tick.
     pub fn tick_length(&self) -> Duration {
         self.tick
     }
 
-    /// The longest session timeout that a server with this tick grants.
+    /// Returns the longest session timeout that a server with this tick grants.
     pub fn maximum_session(&self) -> Duration {
         self.tick * 20
     }
 }
 
-/// Running servers, ended when dropped. Kill, pause and restart them as [`ProbedServers`]; ZooKeeper's own ids are from 1.
+/// Running ZooKeeper servers, which are stopped on drop. Use the methods of [`ProbedServers`] to kill, pause and
+/// restart them. Server `i` has the ZooKeeper ID `i + 1`.
 #[derive(Debug, derive_more::Deref)]
 pub struct Zk {
     #[deref]
@@ -189,18 +194,18 @@ struct Ports {
 }
 
 impl Zk {
-    /// One server with usual settings.
+    /// Starts one server with the default options.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// See [`start`](Self::start).
     pub async fn single() -> Result<Self> {
         Self::start(ZkOptions::new()).await
     }
 
-    /// Three servers with usual settings.
+    /// Starts three servers with the default options.
     ///
     /// # Errors
-    /// As [`start`](Self::start).
+    /// See [`start`](Self::start).
     pub async fn three() -> Result<Self> {
         Self::start(ZkOptions::new().nodes(3)).await
     }
@@ -208,8 +213,8 @@ impl Zk {
     /// Starts the servers and waits until each of them serves clients.
     ///
     /// # Errors
-    /// When ZooKeeper or Java is not installed, a server ends by itself (its log is in the message) or is not ready in
-    /// time.
+    /// If ZooKeeper or Java is not installed, if a server exits (the error includes its log), or if a server is not
+    /// ready in time.
     pub async fn start(options: ZkOptions) -> Result<Self> {
         need::require(need::Tool::ZooKeeper)?;
         let ports = |host: &Arc<Host>| {
@@ -250,7 +255,7 @@ impl Zk {
             args.push(format!("-Djava.security.auth.login.config={}", jaas.display()));
         }
         if options.certificates.is_some() {
-            // Only Netty does TLS; the other factory is lighter.
+            // Only the Netty connection factory supports TLS. Without TLS, keep the lighter default factory.
             let factory = "org.apache.zookeeper.server.NettyServerCnxnFactory";
             args.push(format!("-Dzookeeper.serverCnxnFactory={factory}"));
         }
@@ -302,17 +307,17 @@ impl Zk {
         lines.join("\n") + "\n"
     }
 
-    /// The addresses of the TLS ports, open only when started with [`ZkOptions::tls`].
+    /// Returns the addresses of the TLS ports. The ports are open only if [`ZkOptions::tls`] was set.
     pub fn secure_endpoints(&self) -> Vec<String> {
         self.ports.iter().map(|ports| ports.secure.address().to_string()).collect()
     }
 
-    /// The settings it was started with.
+    /// Returns the options that the servers were started with.
     pub fn options(&self) -> &ZkOptions {
         &self.options
     }
 
-    /// The number of the server that leads the ensemble (or stands alone).
+    /// Returns the index of the ensemble's leader, or of the standalone server.
     ///
     /// # Errors
     /// When no server says that it leads within a minute.
@@ -328,10 +333,10 @@ impl Zk {
         .await
     }
 
-    /// A server's answer to a four-letter word such as `mntr` or `cons`.
+    /// Returns the response of server `i` to a four-letter word such as `mntr` or `cons`.
     ///
     /// # Errors
-    /// When it does not answer.
+    /// If the server does not respond.
     pub async fn four_letter_word(&self, i: usize, word: &str) -> Result<String> {
         ask(self.address(i), word).await
     }

@@ -17,8 +17,9 @@ pub(super) fn clippy(provided: &Provided) -> Result<()> {
     deny_warnings(provided, Run::cargo().args(all).args(["--test=*"]))
 }
 
-/// What takes too long for the gate. The facade is linted as users build it: with each backend alone, and with none. So
-/// is the testkit, as the backends' tests build it.
+/// Runs the checks that are too slow to run on every change: clippy for each feature, the mutant builds and rustdoc.
+/// The `election` crate is linted as users build it, with each backend alone and with none. The testkit is linted in
+/// the same way, because the backends' tests build it with only some features.
 pub(super) fn long(steps: &mut Steps, provided: &Provided) {
     steps.run("clippy, every backend alone and none", || {
         each_feature_alone(provided, FACADE, &["default"])?;
@@ -37,7 +38,7 @@ fn each_feature_alone(provided: &Provided, name: &str, skipped: &[&str]) -> Resu
     let packages = metadata::packages()?;
     let package =
         packages.iter().find(|package| package.name == name).with_context(|| format!("no {name}"))?;
-    // By itself: other packages and tests would turn more features on.
+    // Lint only this package, because other packages and test targets would enable more features.
     let alone = || Run::cargo().args(["clippy", "--package", name, "--no-default-features"]);
     deny_warnings(provided, alone())?;
     let mut features = package.features.iter().filter(|feature| !skipped.contains(&feature.as_str()));

@@ -34,7 +34,7 @@ pub(super) fn unpack() -> Result<()> {
 fn get() -> Result<()> {
     let unpacked = PathBuf::from(format!("{FOLDER}.part"));
     apt::unpack(&["libzookeeper-java"], RELEASE, &unpacked)?;
-    // Renamed last, so that the folder is complete if it exists.
+    // Move the directory into place only after unpacking, so that it is complete if it exists.
     let _ = fs::remove_dir_all(FOLDER);
     fs::rename(unpacked.join("usr/share/java"), FOLDER)?;
     fs::remove_dir_all(unpacked)?;

@@ -11,7 +11,7 @@
 /// Printed by a test that saw a safety violation, such as two leaders.
 pub(crate) const SAFETY_BROKEN: &str = "SAFETY BROKEN";
 
-/// Printed by a test that found a record long after its candidate had gone.
+/// Printed by a test that found a candidate's record long after the candidate had left.
 const LEFT_BEHIND: &str = "LEFT BEHIND";
 
 /// The start of the error that `testkit::need` returns if a server, tool or privilege is missing.
@@ -19,17 +19,18 @@ const MISSING: &str = "missing prerequisite: ";
 
 /// The prefixes of messages, or of errors quoted in them, that indicate a timing or setup failure.
 const KNOWN: &[&str] = &[
-    // The tests' own words: a bound on speed or cost, a server that did not start, a fault that missed.
+    // Prefixes that the tests print: a performance limit was exceeded, a server did not start, or an injected fault had
+    // no effect.
     "TIMING",
     "SET-UP",
     "not exercised",
-    // The helpers that wait with a bound, and the error kinds `Timeout` and `Unavailable`.
+    // Errors from the helpers that wait with a timeout, and the error kinds `Timeout` and `Unavailable`.
     "timed out",
     "unavailable",
     // tokio's `Elapsed`. Here and below, `unwrap` prints the first form and `?` the second.
     "Elapsed(())",
     "deadline has elapsed",
-    // The tests' own clients of ZooKeeper and etcd.
+    // Errors from the ZooKeeper and etcd clients that the tests use directly.
     "ConnectionLoss",
     "connection to server has lost",
     "request timed out",
@@ -49,11 +50,12 @@ const QUOTES: &[&str] = &[": ", "), \"", "panicked with message \""];
 /// The markers of a printed value or a log line. The text after such a marker is not the cause of the failure.
 const DATA: &[&str] = &["{", "[", "INFO ", "WARN ", "ERROR ", "DEBUG "];
 
-/// What a failed test has printed in one try.
+/// The parsed output of one attempt of a failed test.
 #[derive(Debug, Default, Clone)]
 pub(super) struct Failure {
     messages: Vec<Message>,
-    /// Whether any line had a marker that rules out a repetition, whatever the messages say.
+    /// Whether any line contained [`SAFETY_BROKEN`] or [`LEFT_BEHIND`], which rule out a retry regardless of the
+    /// messages.
     marked: bool,
     next: Next,
 }
@@ -61,7 +63,7 @@ pub(super) struct Failure {
 /// A panic, or the error that a test returned.
 #[derive(Debug, Default, Clone)]
 struct Message {
-    /// Its first line, and the first line of each cause. The other lines are often a server's log.
+    /// The first line of the message, and the first line of each cause. The other lines are often a server's log.
     lines: Vec<String>,
     /// The values of a failed `assert_eq!`.
     left: String,
@@ -80,7 +82,7 @@ enum Next {
 }
 
 impl Failure {
-    /// Takes note of one line of the test's output.
+    /// Parses one line of the test's output.
     pub(super) fn add(&mut self, line: &str) {
         self.marked |= line.contains(SAFETY_BROKEN) || line.contains(LEFT_BEHIND);
         if line.starts_with("thread '") && line.contains(" panicked at ") {
@@ -123,7 +125,7 @@ impl Failure {
         ))
     }
 
-    /// The first line of its first message.
+    /// Returns the first line of the first message.
     pub(super) fn reason(&self) -> Option<&str> {
         self.messages.first().map(Message::first_line)
     }
@@ -169,7 +171,8 @@ impl Message {
 
     fn is_known(&self) -> bool {
         match self.first_line().strip_prefix("assertion `left ") {
-            // `Ok` on the right could be a check that succeeded, in an assertion that is written the other way round.
+            // If the assertion has its operands reversed, `Ok` on the right is the actual value. It could come from a
+            // leadership check that wrongly succeeded, so do not retry.
             Some(assertion) => {
                 assertion.contains("failed: TIMING")
                     || (KNOWN_LEFT.contains(&self.left.as_str()) && !self.right.starts_with("Ok("))
@@ -179,13 +182,14 @@ impl Message {
     }
 }
 
-/// anyhow numbers the causes of an error if there are several, and indents their other lines further.
+/// Returns whether the line starts a numbered cause. anyhow numbers the causes of an error if there are several, and
+/// indents their continuation lines further.
 fn is_numbered(line: &str) -> bool {
     line.split_at_checked(5)
         .is_some_and(|(number, rest)| number.trim_start().parse::<u8>().is_ok() && rest.starts_with(": "))
 }
 
-/// Whether the line, or an error that it quotes, begins with a known text.
+/// Returns whether the line, or an error that it quotes, begins with a prefix in [`KNOWN`].
 fn is_known(line: &str) -> bool {
     let data = DATA.iter().filter_map(|sign| line.find(sign)).min().unwrap_or(line.len());
     let quoted = QUOTES.iter().flat_map(|quote| line[..data].match_indices(quote));

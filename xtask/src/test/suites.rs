@@ -1,8 +1,8 @@
 //! Defines the test suites: `gate`, which every change must pass, and the extended suites.
 //!
-//! The `gate` suite runs the same tests as `cargo test --workspace --all-features`, so a new test runs by default.
-//! To exclude a test from it, state the reason next to the test: `#[ignore = "extended: REASON"]` for one test,
-//! or `test = false` in the manifest for a whole test binary. The extended suites include those tests.
+//! The `gate` suite runs the tests of `cargo test --workspace --all-features --exclude bench`, so a new test runs by
+//! default. To exclude a test from it, state the reason next to the test: `#[ignore = "extended: REASON"]` for one
+//! test, or `test = false` in the manifest for a whole test binary. The extended suites include those tests.
 
 use std::time::Duration;
 
@@ -21,12 +21,12 @@ pub(super) struct Suite {
     programs: &'static [(&'static str, &'static [&'static str])],
     /// The prerequisites in addition to [`SERVERS`].
     needs: &'static [&'static [Need]],
-    /// Variables for the test programs, unless the user has set them.
+    /// Environment variables for the test binaries. Variables that the user has set take precedence.
     pub(super) environment: &'static [(&'static str, &'static str)],
     /// Whether the suite also runs tests that are ignored for another reason than being extended tests.
     runs_all_ignored: bool,
     pub(super) options: &'static [&'static str],
-    /// How many programs run at the same time.
+    /// The number of test binaries that run concurrently.
     pub(super) at_a_time: usize,
     /// Whether the servers keep their data in memory.
     pub(super) in_memory: bool,
@@ -154,7 +154,7 @@ const SUITES: &[Suite] = &[
         about: "`elect` on every backend, and with systemd, cron and psql",
         programs: &[("elect *", ALL)],
         needs: &[ZOOKEEPER, REDIS, MINIO, FAKETIME, OPENSSL, SYSTEMD, AROUND_ELECT],
-        // A test gives a program file capabilities, which have no effect in /dev/shm.
+        // One test sets file capabilities on a binary, and they have no effect in /dev/shm.
         in_memory: false,
         ..LONG
     },
@@ -352,7 +352,7 @@ impl Suite {
             && !left_out.any(|pattern| matches(pattern, test))
     }
 
-    /// Fails if a pattern matches none of the program's tests, so that renaming a test cannot remove it from a suite.
+    /// Fails if a pattern matches none of the binary's tests, so that renaming a test cannot remove it from a suite.
     pub(super) fn check_patterns(&self, target: &Target, tests: &[String]) -> Result<()> {
         for pattern in self.patterns(target).iter().filter(|pattern| **pattern != "*") {
             let is_used = tests.iter().any(|test| matches(pattern.trim_start_matches('!'), test));

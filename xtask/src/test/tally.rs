@@ -10,20 +10,20 @@ use std::{
 use super::failure::Failure;
 use crate::clock::Stopwatch;
 
-/// What libtest prints after the name of a slow test.
+/// The text that libtest prints after the name of a slow test.
 const OVERDUE: &str = " has been running for over 60 seconds";
 const OVERDUE_AFTER: Duration = Duration::from_secs(60);
 
-/// What cargo prints before the name of a crate.
+/// The text that cargo prints before the name of a crate.
 const COMPILING: &str = "   Compiling ";
 
-/// The results of one command. It is displayed as its progress.
+/// The results of one command. The `Display` implementation shows the command's progress.
 #[derive(Debug, Default)]
 pub(super) struct Tally {
     crates: usize,
     announced: usize,
     finished: usize,
-    /// Whether tests were announced, and their summary has not come yet.
+    /// Whether libtest has printed `running N tests`, but not yet the summary.
     pub(super) is_running: bool,
     /// The tests that libtest has reported as slow, and that have not finished since.
     overdue: BTreeSet<String>,
@@ -31,13 +31,13 @@ pub(super) struct Tally {
     failures: Vec<String>,
     /// The failed test whose output is being read.
     current_test: String,
-    /// What each failed test has printed. Output that belongs to no test is under the empty name.
+    /// The output of each failed test. Output that belongs to no test is under the empty name.
     outputs: BTreeMap<String, Vec<String>>,
     /// For each missing server or tool, the number of tests that were skipped.
     missing: BTreeMap<String, u64>,
-    /// The test that has also failed when it was repeated.
+    /// The test that also failed when it was retried.
     condemned: Option<String>,
-    /// How the command ended, if its failed tests do not explain that.
+    /// The reason why the command failed, if failed tests do not explain the failure.
     crash: Option<String>,
     /// The time since the last stall of the machine, if it stalled while the command ran.
     stall: Option<Stopwatch>,
@@ -53,19 +53,19 @@ pub(super) struct Counts {
     skipped: u64,
 }
 
-/// A failed test, or a program that has crashed or hung.
+/// A failed test, or a test binary that has crashed or hung.
 #[derive(Debug)]
 pub(super) struct Problem<'a> {
-    /// Separated by spaces; empty if no test can be blamed.
+    /// The names of the affected tests, separated by spaces. Empty if the problem cannot be attributed to a test.
     pub(super) tests: String,
     pub(super) reason: String,
     pub(super) output: Vec<&'a str>,
-    /// `false` if a busy machine may have caused it.
+    /// Whether the problem rules out a retry. `false` if a busy machine may have caused the problem.
     pub(super) is_final: bool,
 }
 
 impl Tally {
-    /// Takes note of one line of output.
+    /// Parses one line of output.
     pub(super) fn add(&mut self, line: &str) {
         let between = |start: &str, end: &str| line.strip_prefix(start)?.strip_suffix(end);
         if let Some(test) = between("---- ", " stdout ----") {
@@ -123,7 +123,8 @@ impl Tally {
         self.stall.is_some()
     }
 
-    /// Takes note that the command has failed, and how.
+    /// Records that the command failed. `how` is reported as a crash unless failed or skipped tests explain the
+    /// failure.
     pub(super) fn fail(&mut self, how: String) {
         let is_explained =
             self.counts.failed + self.counts.skipped > 0 && self.counts.failed == self.failures.len() as u64;
@@ -137,7 +138,7 @@ impl Tally {
         self.counts.failed -= 1;
     }
 
-    /// Makes a failure final, with the output of its last try.
+    /// Marks a test's failure as final, and replaces the test's output with the output of its last attempt.
     pub(super) fn condemn(&mut self, test: &str, mut last: Self) {
         let output = last.outputs.remove(test).or_else(|| last.outputs.remove(""));
         self.outputs.insert(test.to_owned(), output.into_iter().flatten().chain(last.crash).collect());
@@ -160,7 +161,7 @@ impl Tally {
         self.crash.is_none() && self.failures.is_empty()
     }
 
-    /// Whether it has a failure that must not be repeated.
+    /// Returns whether any failure rules out a retry.
     pub(super) fn is_final(&self) -> bool {
         self.problems().iter().any(|problem| problem.is_final)
     }
@@ -187,7 +188,7 @@ impl Tally {
         self.failures.iter().map(problem).collect()
     }
 
-    /// Why a test failed, in one line.
+    /// Returns the reason for a test's failure, in one line.
     pub(super) fn reason(&self, test: &str) -> String {
         self.failure(test).reason().unwrap_or("no message").to_owned()
     }
@@ -196,7 +197,7 @@ impl Tally {
         self.outputs.values().flatten().map(String::as_str)
     }
 
-    /// The lines that are of use to the reader of a failure.
+    /// Returns the output that helps to diagnose a failure, omitting routine lines such as progress and passed tests.
     pub(super) fn remarks(&self) -> Vec<&str> {
         let is_routine = |line: &str| {
             let passed =
@@ -247,19 +248,19 @@ impl fmt::Display for Tally {
     }
 }
 
-/// Whether the line is one of cargo's messages for programs.
+/// Returns whether the line is one of cargo's JSON messages.
 pub(super) fn is_json(line: &str) -> bool {
     line.starts_with(r#"{"reason":"#)
 }
 
-/// The name of a finished test, and its result.
+/// Parses a `test NAME ... RESULT` line into the name and the result.
 fn result(line: &str) -> Option<(&str, &str)> {
     let (test, result) = line.strip_prefix("test ")?.split_once(" ... ")?;
     Some((test.trim_end_matches(" - should panic"), result))
 }
 
 impl Counts {
-    /// `ok. 12 passed; 0 failed; 1 ignored; 0 measured; 0 filtered out; finished in 0.53s`
+    /// Adds the counts from a libtest summary, such as `ok. 12 passed; 0 failed; 1 ignored; finished in 0.53s`.
     fn add(&mut self, result: &str) {
         for part in result.split(['.', ';']) {
             let mut words = part.split_whitespace();
@@ -298,7 +299,7 @@ pub(super) mod tests {
 
     pub(in crate::test) const PASSED: &str = "test result: ok. 1 passed; 0 failed; 0 ignored";
 
-    /// The output of a program in which these tests returned these errors.
+    /// Returns the output of a test binary in which these tests returned these errors.
     fn output(errors: &[(&str, &str)]) -> String {
         let names = errors.iter().map(|(test, _)| format!("test {test} ... FAILED\n"));
         let texts = errors.iter().map(|(test, error)| format!("---- {test} stdout ----\nError: {error}\n"));
@@ -310,7 +311,7 @@ pub(super) mod tests {
         tally(&output(errors), false)
     }
 
-    /// The same after the machine has stood still.
+    /// Like [`failed`], but records a machine stall before the tests fail.
     pub(in crate::test) fn stalled(errors: &[(&str, &str)]) -> Tally {
         let mut tally = Tally::default();
         tally.note_stall();

@@ -111,7 +111,7 @@ async fn a_queue_with_six_megabytes_of_keys_is_read() {
     assert_eq!(fixture.next_leader().await, "a");
 }
 
-/// Our values are smaller, but other clients may write values of this size.
+/// This library writes smaller values, but other clients may write values of this size.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_queue_with_values_of_a_megabyte_is_read() {
     let mut fixture = Fixture::new().await;

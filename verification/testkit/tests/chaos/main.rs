@@ -96,7 +96,7 @@ async fn postgres_breaks_no_law() -> anyhow::Result<()> {
     support::chaos(Backend::Postgres, &faults).await
 }
 
-/// One server. A restart keeps its data and a flush does not; each begins a generation.
+/// Uses a single Redis server. A restart keeps the data and a flush loses it, but both begin a new generation.
 #[tokio::test(flavor = "multi_thread")]
 async fn redis_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
@@ -115,7 +115,7 @@ async fn redis_breaks_no_law() -> anyhow::Result<()> {
     support::chaos(Backend::Redis, &faults).await
 }
 
-/// A server here is an API server. One that is cut off from the others loses its etcd, and its cache goes stale.
+/// Server faults apply to the API servers. A partitioned API server cannot reach etcd, so its cache goes stale.
 #[tokio::test(flavor = "multi_thread")]
 async fn kubernetes_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
@@ -166,7 +166,7 @@ async fn raft_breaks_no_law() -> anyhow::Result<()> {
     support::run(Backend::Raft, &faults, 1, None, Settings::with_members).await.map(drop)
 }
 
-/// Two of five members may fail at once, and elections go on.
+/// A group of five members must keep serving elections while two members are down.
 #[tokio::test(flavor = "multi_thread")]
 async fn raft_of_five_breaks_no_law() -> anyhow::Result<()> {
     let faults = ["kill-minority", "cut-leaders-server"];
@@ -174,7 +174,7 @@ async fn raft_of_five_breaks_no_law() -> anyhow::Result<()> {
     support::run(Backend::Raft, &faults, 1, None, five).await.map(drop)
 }
 
-/// The members campaign too. Killing a majority makes the group forget everything, and found a new one.
+/// The members campaign too. Killing a majority makes the group lose all of its state and bootstrap again.
 #[tokio::test(flavor = "multi_thread")]
 async fn paxos_breaks_no_law() -> anyhow::Result<()> {
     let faults = [
@@ -192,8 +192,8 @@ async fn paxos_breaks_no_law() -> anyhow::Result<()> {
     support::run(Backend::Paxos, &faults, 1, None, Settings::with_members).await.map(drop)
 }
 
-/// Five hosts and a tick each second, in one job that runs at most once and one that runs at least once. The hosts are
-/// also the members of a shard group.
+/// Runs two jobs on five hosts, with a tick every second. One job runs each tick at most once, and the other at least
+/// once. The hosts are also the members of a shard group.
 async fn jobs_and_shards_run_once(backend: Backend) -> anyhow::Result<()> {
     let faults = [
         "kill-leader",
@@ -281,7 +281,7 @@ async fn raft_survives_three_faults_at_once() -> anyhow::Result<()> {
     three_faults_at_once(Backend::Raft).await
 }
 
-/// What `cargo xtask chaos` runs.
+/// Returns a command for the binary that `cargo xtask chaos` runs.
 fn runner(arguments: &[&str]) -> Command {
     let mut runner = Command::new(env!("CARGO_BIN_EXE_testkit-chaos"));
     runner.args(arguments).kill_on_drop(true);

@@ -36,7 +36,7 @@ impl Client {
         Ok(Self { coordinator: election::connect(defaults).await?, link, election })
     }
 
-    /// Campaigns with a value that does not fit into one packet, again after each retryable error.
+    /// Campaigns with a value that does not fit into one packet, and retries after retryable errors.
     async fn win(&self) -> Result<Leadership> {
         let elector = self.coordinator.elector(&self.election)?;
         until("a leadership", PATIENCE, || async {
@@ -57,7 +57,7 @@ impl Client {
     }
 }
 
-/// A leader stays for longer than a TTL, and its successor finds its checkpoint.
+/// Checks that a leader keeps its leadership for longer than a TTL, and that its successor loads its checkpoint.
 async fn leads_and_hands_over(service: &dyn Service, round_trip: Duration) -> Result<()> {
     let election = format!("slow-{}", round_trip.as_millis());
     let connect = || Client::connect(service, &election, round_trip);
@@ -66,7 +66,7 @@ async fn leads_and_hands_over(service: &dyn Service, round_trip: Duration) -> Re
     let lead = async {
         leadership.save_checkpoint("saved").await?;
         leadership.sleep(leadership.timing().ttl * 5 / 4).await?;
-        // As much as `elect run` needs to stop its command.
+        // The time left before the deadline must be enough for `elect run` to stop its command.
         let left = leadership.valid_until()?.saturating_duration_since(leadership.now());
         anyhow::ensure!(left > leadership.timing().ttl / 10, "TIMING: only {left:?} are left");
         Ok(leadership.resign().await?)
@@ -79,7 +79,8 @@ async fn leads_and_hands_over(service: &dyn Service, round_trip: Duration) -> Re
     Ok(())
 }
 
-/// The next candidate either leads, or makes way for the one behind it.
+/// Checks that a candidate whose link drops large packets does not block the election. Either that candidate or the
+/// candidate behind it must become the leader.
 async fn blocks_no_other_candidate(service: &dyn Service, direction: Direction) -> Result<()> {
     let election = format!("mtu-{}", direction as usize);
     let connect = || Client::connect(service, &election, Duration::ZERO);
@@ -101,7 +102,7 @@ async fn blocks_no_other_candidate(service: &dyn Service, direction: Direction) 
 }
 
 async fn check(service: impl Service) -> Result<()> {
-    // Creates the schema on PostgreSQL.
+    // On PostgreSQL, this first connection creates the schema.
     Client::connect(&service, "first", Duration::ZERO).await?.win().await?.resign().await?;
     let slow = [400, 600].map(Duration::from_millis).map(async |round_trip| {
         let done = within("a handover", PATIENCE, leads_and_hands_over(&service, round_trip)).await;
@@ -114,7 +115,8 @@ async fn check(service: impl Service) -> Result<()> {
     try_join(try_join_all(slow), try_join_all(lossy)).await.map(drop)
 }
 
-/// Only for the services' URLs, from which it is cut off.
+/// A placeholder that the services' constructors require. `Client::connect` removes this TTL from the URL, so that
+/// clients use the default timings.
 const TTL: Duration = Duration::from_secs(1);
 
 #[tokio::test(flavor = "multi_thread")]

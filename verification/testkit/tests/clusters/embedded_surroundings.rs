@@ -19,7 +19,7 @@ use testkit::{READY_WITHIN, WorkDir, until, within};
 use tokio::time::sleep;
 
 const TTL: Duration = Duration::from_secs(5);
-/// How long each member stands still.
+/// How long each member is paused.
 const STALL: Duration = Duration::from_secs(1);
 /// How long the members run under the CPU limit.
 const LIMITED_FOR: Duration = Duration::from_secs(20);
@@ -32,7 +32,7 @@ fn paxos() -> RaftOptions {
     RaftOptions::paxos(env!("CARGO_BIN_EXE_testkit-paxos-node")).profile("default")
 }
 
-/// The URL of a client with the default timings.
+/// Returns the URL for a client with the default timings.
 fn url(group: &RaftCluster) -> String {
     format!("{}://{}?{}", group.scheme(), group.authority(), group.query("client"))
 }
@@ -57,7 +57,8 @@ async fn block_the_leaders_port(options: RaftOptions) -> Result<()> {
     let service = RaftService::over(group, TTL).await?;
     let client = connect(&url).await?;
     let leader = service.leader().await?;
-    // Answers on the connections that the leader has opened go to other ports, and still arrive.
+    // Drop all packets to the leader's port. Responses on connections that the leader has opened go to other ports,
+    // and still arrive.
     hosts[leader]
         .run("iptables", &["--wait", "-I", "INPUT", "-p", "tcp", "--dport", "7001", "-j", "DROP"])?;
     lead(&client, backend).await
@@ -78,7 +79,8 @@ async fn block_the_followers_connections(options: RaftOptions) -> Result<()> {
     let service = RaftService::over(group, TTL).await?;
     let client = connect(&url).await?;
     let leader = service.leader().await?;
-    // This also ends the connections that the followers have opened, but not those that they have accepted.
+    // This rule also blocks the existing connections that the followers have opened, but not the connections that
+    // they have accepted.
     for (_, host) in hosts.iter().enumerate().filter(|(i, _)| *i != leader) {
         host.run("iptables", &["--wait", "-I", "OUTPUT", "-p", "tcp", "--dport", "7001", "-j", "DROP"])?;
     }
@@ -104,7 +106,7 @@ async fn lead(client: &Coordinator, backend: impl Display) -> Result<()> {
     Ok(())
 }
 
-/// Like a pod with a CPU limit of 100m, in which a process uses all the time that it gets.
+/// A cgroup that imitates a pod with a CPU limit of 100m. A busy loop in the cgroup uses up the CPU quota.
 struct BusyPod {
     cgroup: PathBuf,
     busy: Process,
@@ -116,7 +118,7 @@ impl BusyPod {
         let busy = Process::start(Command::new("sh").args(["-c", "while :; do :; done"]), |_| {})?;
         fs::create_dir(&cgroup)?;
         let pod = Self { cgroup, busy };
-        // Of version 2, or else of version 1, whose period is 100 ms too.
+        // Set the limit through cgroup v2, or fall back to cgroup v1, whose default period is also 100 ms.
         fs::write(pod.cgroup.join("cpu.max"), "10000 100000")
             .or_else(|_| fs::write(pod.cgroup.join("cpu.cfs_quota_us"), "10000"))?;
         for pid in [pod.busy.id(), pid] {
@@ -150,7 +152,7 @@ async fn limit_the_members(options: RaftOptions) -> Result<()> {
             ["--url".to_owned(), url, "--id".to_owned(), i.to_string(), "--history".to_owned(), history];
         steadfast.map(str::to_owned).chain(own).collect()
     };
-    // Declared first, so that the members have ended when the cgroups are removed.
+    // Declare `pods` before `group`, so that the members are stopped before their cgroups are removed.
     let mut pods = Vec::new();
     let worker = Path::new(env!("CARGO_BIN_EXE_testkit-worker"));
     let group = RaftCluster::start(options.embedded_in(worker, arguments)).await?;

@@ -27,7 +27,8 @@ use tokio::time::{Instant, sleep, timeout};
 
 const ROOT: &str = "hard";
 
-/// The server with longer timeouts than the others. ZooKeeper elects this one, the highest id, if all logs are equal.
+/// The server with longer timeouts than the others. It has the highest id, so ZooKeeper elects it if all logs are
+/// equal.
 const SLOW_SERVER: usize = 2;
 
 #[tokio::test(flavor = "multi_thread")]
@@ -50,22 +51,23 @@ async fn a_leader_of_etcd_that_was_frozen_and_cut_off_proves_nothing() -> Result
     Ok(())
 }
 
-/// Why a client that trusted the cut-off server would overlap with its successor. The other servers elect within 1 s
-/// and extend the session by 6.5 s, so the successor leads within 8 s. The cut-off server answers until it notices its
-/// lost quorum, after 4 to 8 s. The client renews every 2 s, and its last answer would be valid for almost 6 s: until
-/// 8 s at the earliest, and 10 s on average.
+/// With these timings, a client that trusted the partitioned server would overlap with its successor. The other
+/// servers elect a leader within 1 s and extend the session by 6.5 s, so the successor leads within 8 s. The
+/// partitioned server responds until it notices that it has lost its quorum, after 4 to 8 s. The client renews every
+/// 2 s, and the last response would be valid for almost 6 s: until 8 s at the earliest, and 10 s on average.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_of_etcd_that_was_cut_off_proves_nothing() -> Result<()> {
     let (_net, hosts) = hosts()?;
     let options = EtcdOptions::new().on(hosts.clone());
     let options = options.timing(Duration::from_millis(50), Duration::from_millis(500));
     let etcd = Etcd::start(options.flag_of(SLOW_SERVER, "--election-timeout=4000")).await?;
-    // The smallest TTL that the slow server grants. It would report this TTL even if the others granted less.
+    // Use the smallest TTL that the slow server grants. With a shorter TTL, that server would still report 6 s, even
+    // if the other servers granted less.
     cut_off(&EtcdService::over(etcd, Duration::from_secs(6)), &hosts).await
 }
 
-/// The others abandon their leader after 1 s and elect a new one, which extends the session by 2 s. The old leader
-/// answers pings for 6 s.
+/// The other servers give up on the partitioned server after 1 s and elect a new leader, which extends the session by
+/// 2 s. The partitioned server keeps answering pings for 6 s.
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_of_zookeeper_that_was_cut_off_proves_nothing() -> Result<()> {
     let (_net, hosts) = hosts()?;
@@ -74,7 +76,7 @@ async fn a_leader_of_zookeeper_that_was_cut_off_proves_nothing() -> Result<()> {
     cut_off(&ZkService::over(zk, Duration::from_secs(2)), &hosts).await
 }
 
-/// A network with three server hosts.
+/// Creates a network with three server hosts.
 fn hosts() -> Result<(Net, Vec<Arc<Host>>)> {
     let net = Net::new()?;
     let hosts = net.hosts("server", 3)?;
@@ -89,7 +91,7 @@ async fn cut_off(service: &dyn Service, hosts: &[Arc<Host>]) -> Result<()> {
     Ok(())
 }
 
-/// A process that knows only the servers `at`.
+/// Connects a coordinator that knows only the servers with the indices in `at`.
 async fn process(service: &dyn Service, at: &[usize]) -> Result<Coordinator> {
     let endpoints: Vec<String> = at.iter().map(|i| service.endpoints()[*i].clone()).collect();
     Ok(election::connect(&service.url(&endpoints.join(","), ROOT)).await?)
@@ -119,7 +121,8 @@ async fn depose(
             }
         }
     });
-    // The administrator's session may have ended with the previous trial's server.
+    // Retry after errors, because the admin client's session may have ended when the previous trial partitioned its
+    // server.
     let queued = || async {
         let records = service.records(ROOT, &election).await.unwrap_or_default();
         Ok((records.len() == 2).then_some(()))

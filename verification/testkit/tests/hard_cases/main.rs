@@ -83,7 +83,7 @@ cases! {
     leading_server_paused: ["pause-server-leader"], steadfast, on [etcd = Etcd, zookeeper = Zk, raft = Raft];
     /// A standby is promoted, while the old primary keeps running.
     standby_promoted: ["failover"], steadfast, on [postgres = Postgres];
-    /// SIGSTOP of the worker that leads, for longer than its session lasts.
+    /// The leader's process is paused with SIGSTOP for longer than its session's TTL.
     leader_paused: ["pause-leader"], steadfast;
     /// The leader's machine is suspended: its deadline approaches, but its timers stand still.
     leader_suspended: ["suspend"], in_turn;
@@ -91,7 +91,7 @@ cases! {
     clock_rates: ["clock-fast", "clock-slow"], in_turn;
     /// The leader's wall clock is stepped an hour forward and back.
     wall_clock_steps: ["clock-step"], in_turn;
-    /// Two servers do not see each other, and both see the third.
+    /// Two servers are partitioned from each other, but both can reach the third.
     bridge: ["bridge"], steadfast,
         on [etcd = Etcd, zookeeper = Zk, raft = Raft, postgres = Postgres, kubernetes = Kubernetes];
     /// A waiting candidate's session is ended: it must not lead when its turn comes.

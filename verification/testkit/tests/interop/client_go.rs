@@ -24,7 +24,8 @@ fn ttl() -> Duration {
     slowed(Duration::from_secs(3))
 }
 
-/// A namespace in which each library has the rights that it documents. We reach it through a link that can be cut.
+/// A namespace that this library ("ours") shares with client-go ("theirs"). Each library has the permissions that it
+/// documents. Our coordinator connects through a proxy that the test can sever.
 struct Mixed {
     admin: Access,
     theirs: Access,
@@ -40,7 +41,7 @@ impl Mixed {
         let admin = kubernetes.namespace().await?;
         let rights = ("coordination.k8s.io", "leases", &["get", "create", "update"][..]);
         let theirs = admin.service_account("theirs", &[rights]).await?;
-        // Its first start builds the program, and no session should have to outlast that.
+        // The first start compiles the Go program. Do that now, so that no session has to survive the build.
         ClientGo::join(&theirs, "another", "first", ttl()).await?.leads().await?;
         let link = Proxy::to(&kubernetes.endpoints()[0]).await?;
         let url = admin.service_account("ours", &[CANDIDATE_RIGHTS]).await?.at(&link.endpoint()).url()?;
@@ -52,12 +53,12 @@ impl Mixed {
         ClientGo::join(&self.theirs, LEASE, "theirs", ttl()).await
     }
 
-    /// A field of the Lease, as `kubectl` prints it.
+    /// Returns a field of the Lease, as `kubectl` prints it.
     async fn field(&self, path: &str) -> Result<String> {
         self.admin.kubectl(&["get", "lease", LEASE, "--output", &format!("jsonpath={{{path}}}")]).await
     }
 
-    /// Waits until one of ours is in the queue.
+    /// Waits until this library's candidate `id` is in the queue.
     async fn queued(&self, id: &str) -> Result<()> {
         let is_queued =
             || async { Ok(self.field(".metadata.annotations").await?.contains(id).then_some(())) };
@@ -65,7 +66,8 @@ impl Mixed {
     }
 }
 
-/// Each side outlasts the other's lease duration while the other waits, so each accepts the other's renewals.
+/// Each library leads for two lease durations while the other waits, which shows that each recognizes the other's
+/// renewals.
 #[tokio::test(flavor = "multi_thread")]
 async fn we_take_turns() -> Result<()> {
     let mixed = Mixed::start().await?;
@@ -112,7 +114,7 @@ async fn we_lead_in_our_order_after_their_leader_has_crashed() -> Result<()> {
     mixed.queued("first").await?;
     let mut second = campaign(&mixed.elector, "second", "");
     mixed.queued("second").await?;
-    // Their renewals must leave our queue alone.
+    // client-go's renewals must preserve the queue that this library stores in the Lease's annotations.
     let renewed = mixed.field(".spec.renewTime").await?;
     until("their renewal", SOON, || async {
         Ok((mixed.field(".spec.renewTime").await? != renewed).then_some(()))
@@ -145,7 +147,7 @@ async fn they_lead_only_after_our_leader_that_is_cut_off_has_stopped() -> Result
     timeout(SOON, acts).await?;
     assert!(theirs.leads().await? > last_act.mono_ns, "SAFETY BROKEN: they led while we did");
 
-    // Neither a late renewal nor the late resignation takes the Lease from them.
+    // Neither our late renewal nor our late resignation may take the Lease from client-go.
     mixed.link.heal().await?;
     let _ = ours.resign().await;
     let leader =
@@ -171,7 +173,7 @@ async fn kubectl_shows_holder_duration_times_and_transitions() -> Result<()> {
     assert!(words[..4] == ["NAME", "HOLDER", "AGE", LEASE] && words[4].starts_with("ours_"), "{table}");
     assert_eq!(mixed.field(".spec.leaseDurationSeconds").await?, ttl().as_secs().to_string());
     assert_eq!(mixed.field(".spec.leaseTransitions").await?, "1");
-    // The times are in UTC, with a fixed number of digits.
+    // The timestamps can be compared as strings, because they are in UTC and have a fixed number of digits.
     let (acquired, renewed) =
         (mixed.field(".spec.acquireTime").await?, mixed.field(".spec.renewTime").await?);
     assert!(their_time < acquired && acquired <= renewed, "{their_time}, {acquired}, {renewed}");

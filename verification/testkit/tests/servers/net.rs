@@ -86,7 +86,7 @@ fn play(role: &str, on: Option<&Host>) -> (Process, impl BufRead) {
     (process, output)
 }
 
-/// A process that answers on that host.
+/// Starts an echo server on `host`, and waits until it is listening.
 fn listener(host: &Host) -> Process {
     let (process, output) = play("listener", Some(host));
     assert!(output.lines().map_while(Result::ok).any(|line| line.ends_with("listening")));
@@ -135,7 +135,7 @@ fn packets_are_lost_and_refused(family: Family) {
     let _b = listener(&b);
     assert_eq!(call(&a, &b, 10), Call::Answered);
 
-    // One direction only, so that the rejections below can reach the caller.
+    // Drop packets in one direction only, so that the rejections below can reach the caller.
     let lost = NetworkFault::begin([Rule::new(&a, &b, Packets::Dropped)]).unwrap();
     assert_eq!(call(&a, &b, 1), Call::Unanswered);
     for packets in [Packets::Reset, Packets::Prohibited] {
@@ -154,7 +154,7 @@ fn a_one_way_fault_drops_one_direction_only() {
     let (_a, _b) = (listener(&a), listener(&b));
     let fault = NetworkFault::begin([Rule::new(&a, &b, Packets::Dropped)]).unwrap();
     assert_eq!(call(&a, &b, 1), Call::Unanswered);
-    // One SYN, perhaps its retransmission after a second, and nothing in the other direction.
+    // The rule drops one SYN, and perhaps its retransmission after a second.
     assert!((1..=2).contains(&fault.hits().unwrap()));
     assert_eq!(call(&b, &a, 1), Call::Unanswered, "the answer to the attempt goes the way that is cut");
     assert!(fault.end().unwrap() > 1);
@@ -209,7 +209,8 @@ async fn a_killed_test_process_leaves_no_link_and_no_namespace() {
     until("the end of the link and of all processes", SOON, gone).await.unwrap();
 }
 
-/// Whether some process is in that network namespace. An unnamed namespace without processes no longer exists.
+/// Returns whether any process is in the network namespace `space`. An unnamed namespace without processes no longer
+/// exists.
 fn is_inhabited(space: &str) -> bool {
     let processes = fs::read_dir("/proc").unwrap().flatten();
     processes

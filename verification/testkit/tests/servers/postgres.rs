@@ -22,7 +22,8 @@ async fn with_table() -> Result<Postgres> {
     Ok(postgres)
 }
 
-/// Checks a token and returns the rows changed; `None` on a serialization failure, which requires a new transaction.
+/// Checks a token, and returns the number of changed rows. Returns `None` on a serialization failure, which requires
+/// a new transaction.
 async fn admit(client: &Client, token: i64) -> Result<Option<u64>> {
     match client.execute(SqlFence::CHECK_TOKEN, &[&"billing", &token]).await {
         Ok(rows) => Ok(Some(rows)),
@@ -148,7 +149,7 @@ async fn the_statement_for_any_client_aborts_the_transaction_of_a_former_leader(
     for (election, token, expected) in OFFERS {
         let sql = SqlFence::postgres_sql(&ElectionName::new(election)?, FencingToken::new(token))?;
         let tx = client.transaction().await?;
-        // Prepared, as some clients do with every statement.
+        // Run the SQL as a prepared statement, because some clients prepare every statement.
         let state = tx.execute(&sql, &[]).await.err().and_then(|error| error.code().cloned());
         ensure!(state == (!expected).then(|| SqlState::from_code("EL003")), "{token}: {state:?}");
         ensure!(tx.batch_execute("SELECT 1").await.is_ok() == expected, "SAFETY BROKEN: {token}");
@@ -157,7 +158,7 @@ async fn the_statement_for_any_client_aborts_the_transaction_of_a_former_leader(
     Ok(())
 }
 
-/// A macro, because each database has its own types.
+/// Checks each token in [`OFFERS`] through an sqlx pool. This is a macro because each database has its own types.
 macro_rules! offers_through_sqlx {
     ($pool:expr) => {
         sqlx::query(SqlFence::CREATE_TABLE).execute(&$pool).await?;
@@ -216,7 +217,7 @@ async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_othe
     let postgres = with_table().await?;
     postgres.sql(0, "CREATE ROLE app LOGIN; GRANT ALL ON election_fence TO app").await?;
     let (billing, other) = (ElectionName::new("billing")?, ElectionName::new("other")?);
-    // The low half of the later token is the lower.
+    // The newer token has the smaller low 32 bits, so a comparison of only those bits would get the order wrong.
     let [old_token, new_token] = [u64::from(u32::MAX), 1 << 44].map(FencingToken::new);
     let (mut old, mut bystander) = (connect(&postgres).await?, connect(&postgres).await?);
     let (old, bystander) = (old.transaction().await?, bystander.transaction().await?);
@@ -228,7 +229,7 @@ async fn a_successor_ends_the_slow_statement_of_an_earlier_leader_and_of_no_othe
         let cause = format!("{refused:?}");
         ensure!(refused.kind() == ErrorKind::Timeout && cause.contains("in server process"), "{cause}");
         new.rollback().await?;
-        // This driver hides which database it talks to.
+        // sqlx's `Any` driver hides the kind of database, but the fence must still terminate the old statement.
         sqlx::any::install_default_drivers();
         let mut new = AnyPool::connect(&postgres.url()).await?.begin().await?;
         anyhow::Ok(SqlFence::new(&mut new).check_token(&billing, new_token).await?)
@@ -252,13 +253,14 @@ async fn a_rejected_leader_that_never_rolls_back_is_ended() -> Result<()> {
         Ok(tx.commit().await?)
     };
     write().await?;
-    // This locks the row too.
+    // A rejected check also locks the fence's row, so the next write must terminate this transaction.
     let old = old.transaction().await?;
     SqlFence::new(&old).check_token(&billing, FencingToken::new(7)).await.expect_err("SAFETY BROKEN");
     write().await?;
     ensure!(old.commit().await.is_err());
 
-    // One that has opted out is named, and not ended.
+    // A transaction opts out of termination by executing `CHECK_TOKEN` directly. The successor then times out,
+    // with an error that names the blocking server process.
     let migration = connect(&postgres).await?;
     let pid: i32 = migration.query_one("SELECT pg_backend_pid()", &[]).await?.get(0);
     migration.batch_execute("BEGIN; SAVEPOINT nested").await?;

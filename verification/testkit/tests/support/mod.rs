@@ -24,12 +24,12 @@ pub(crate) async fn turn() -> Result<SemaphorePermit<'static>> {
     Ok(TURNS.acquire().await?)
 }
 
-/// Injects each of the faults once, and asserts that no law was broken and that all were exercised.
+/// Injects each fault once. Asserts that every fault took effect, and that the history checker found no violation.
 pub(crate) async fn chaos(backend: Backend, faults: &[&str]) -> Result<()> {
     run(backend, faults, 1, None, |settings| settings).await.map(drop)
 }
 
-/// Like [`chaos`], until each fault was exercised `times` times, with settings changed by `adapt`.
+/// Like [`chaos`], but runs until each fault has taken effect `times` times. `adapt` changes the settings.
 pub(crate) async fn run(
     backend: Backend,
     faults: &[&str],
@@ -60,7 +60,8 @@ pub(crate) async fn run(
     if report.verdict() != Verdict::Passed {
         let kept = folder.keep()?;
         let pictures = outcome.draw(&kept)?;
-        // Every law that is not about safety has a time bound, and a fault that missed is a matter of time too.
+        // Any failure other than a safety violation depends on timing: either a time bound was exceeded, or a fault
+        // did not take effect.
         let about = if report.safety_broken { "SAFETY BROKEN" } else { "TIMING" };
         panic!("{about}: the histories are in {}, pictures: {pictures:?}\n{outcome}", kept.display());
     }
