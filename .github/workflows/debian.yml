@@ -22,7 +22,7 @@ jobs:
       image: rust:1.95-bookworm
       # Tests create namespaces and cgroups, and keep the servers' data in /dev/shm.
       options: --privileged --init --tmpfs /dev/shm:exec,size=4g
-    # These settings match .ci/run. GitHub sets CI=true, so a test whose server is missing fails.
+    # These settings match .ci/run. GitHub sets CI=true, so a skipped test fails the run.
     env:
       CARGO_INCREMENTAL: "0"
       CARGO_PROFILE_DEV_DEBUG: "false"
