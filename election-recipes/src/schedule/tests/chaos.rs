@@ -3,6 +3,7 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
+use election_conformance::assert_safe;
 use election_core::memory;
 use rand::rngs::StdRng;
 use rand::{RngExt, SeedableRng};
@@ -12,6 +13,10 @@ use super::*;
 const HOSTS: usize = 5;
 const SEEDS: u64 = 4;
 const SECONDS: u64 = 1000;
+
+/// How many ticks the faults must interrupt over all seeds. A seed fixes the faults, but not the library's jitter, so
+/// the count varies between runs, and varies too much for a limit on each seed.
+const MIN_INTERRUPTED: usize = 40;
 
 /// The maximum clock skew in seconds. It deliberately exceeds the job's clock tolerance.
 const MAX_SKEW: u64 = 20;
@@ -129,26 +134,31 @@ fn set(clock: &WallClock, time: std::time::SystemTime) {
 
 #[tokio::test(start_paused = true)]
 async fn under_faults_at_most_once_starts_no_tick_twice() {
+    let mut interrupted = 0;
     for seed in 0..SEEDS {
         let history = run_with_faults(seed, Job::at_most_once).await;
-        assert_eq!(history.starts.iter().find(|(_, starts)| **starts > 1), None, "seed {seed}");
+        for (tick, starts) in &history.starts {
+            assert_safe!(*starts == 1, "seed {seed}: {tick} was started {starts} times");
+        }
         assert!(history.starts.len() as u64 > SECONDS + 150, "seed {seed}: {}", history.starts.len());
-        assert!(history.completed.len() + 10 < history.starts.len(), "seed {seed}: too few were interrupted");
+        interrupted += history.starts.len() - history.completed.len();
     }
+    assert!(interrupted >= MIN_INTERRUPTED, "not exercised: only {interrupted} ticks were interrupted");
 }
 
 #[tokio::test(start_paused = true)]
 async fn under_faults_at_least_once_loses_no_tick_and_repeats_only_interrupted_ones() {
+    let mut repeated = 0;
     for seed in 0..SEEDS {
         let history = run_with_faults(seed, |job| job.attempts(u32::MAX)).await;
         for tick in 1..=SECONDS + 200 {
-            assert!(history.completed.contains(&tick), "seed {seed}: {tick} is lost");
-            assert!(
+            assert_safe!(history.completed.contains(&tick), "seed {seed}: {tick} is lost");
+            assert_safe!(
                 history.starts[&tick] <= 1 + history.interruptions[&tick],
                 "seed {seed}: {tick} was repeated"
             );
         }
-        let repeated = history.starts.values().filter(|starts| **starts > 1).count();
-        assert!(repeated > 10, "seed {seed}: only {repeated} were interrupted");
+        repeated += history.starts.values().filter(|starts| **starts > 1).count();
     }
+    assert!(repeated >= MIN_INTERRUPTED, "not exercised: only {repeated} ticks were repeated");
 }
