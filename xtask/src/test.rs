@@ -10,7 +10,7 @@ use std::{
     collections::BTreeMap, env, ffi::OsStr, iter, panic::resume_unwind, sync::Mutex, thread, time::Duration,
 };
 
-use anyhow::{Result, bail, ensure};
+use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
 
 use crate::{
@@ -192,6 +192,9 @@ impl Runner<'_> {
         let without = |option| filter.iter().filter(move |it| *it != option);
         let mut tests = binary.list(without("--list"))?;
         let ignored = binary.ignored()?;
+        for (test, reason) in &ignored {
+            suites::check_ignore_reason(reason).with_context(|| format!("{target} {test}"))?;
+        }
         let is_run = |reason: &String| self.suite.runs_ignored(reason);
         tests.retain(|test| self.suite.has(target, test) && ignored.get(test).is_none_or(is_run));
         let options = without("--exact").cloned().chain(BY_NAME.map(str::to_owned));

@@ -23,8 +23,8 @@ pub(super) struct Suite {
     needs: &'static [&'static [Need]],
     /// Environment variables for the test binaries. Variables that the user has set take precedence.
     pub(super) environment: &'static [(&'static str, &'static str)],
-    /// Whether the suite also runs tests that are ignored for another reason than being extended tests.
-    runs_all_ignored: bool,
+    /// The suite runs an ignored test if the reason in its `#[ignore]` attribute starts with one of these.
+    ignore_reasons: &'static [&'static str],
     pub(super) options: &'static [&'static str],
     /// The number of test binaries that run concurrently.
     pub(super) at_a_time: usize,
@@ -35,6 +35,9 @@ pub(super) struct Suite {
 }
 
 const ALL: &[&str] = &["*"];
+
+/// The `#[ignore]` reason of a function that is not a test, but that a test runs as a child process.
+const CHILD_PROCESS: &str = "the entry point of a child process";
 
 /// Makes the property tests try the same few cases in each run.
 pub(crate) const FIXED_SEEDS: &[(&str, &str)] = &[("PROPTEST_RNG_SEED", "1"), ("PROPTEST_CASES", "64")];
@@ -63,6 +66,8 @@ const GATE: Suite = Suite {
         ("*", ALL),
     ],
     environment: FIXED_SEEDS,
+    // These tests are ignored only so that a plain `cargo test` passes for other users.
+    ignore_reasons: &["needs root"],
     // Most tests are idle while a session expires, so two binaries fit on two cores. With three, tests miss deadlines.
     at_a_time: 2,
     patience: Duration::from_secs(5 * 60),
@@ -75,7 +80,7 @@ const LONG: Suite = Suite {
     programs: &[],
     needs: &[],
     environment: &[],
-    runs_all_ignored: false,
+    ignore_reasons: &["needs root", "extended: "],
     options: &[],
     at_a_time: 1,
     in_memory: true,
@@ -133,7 +138,7 @@ const SUITES: &[Suite] = &[
         about: "an idle Raft group on a machine with busy CPUs, for ten minutes",
         programs: &[("election-raft failover", &["idle_on_busy_cores"])],
         environment: &[("IDLE_SECONDS", "600")],
-        runs_all_ignored: true,
+        ignore_reasons: &["takes an hour"],
         in_memory: false,
         ..LONG
     },
@@ -163,7 +168,7 @@ const SUITES: &[Suite] = &[
         about: "the web page of `elect serve`, in Chromium",
         programs: &[("elect elect", &["page::*"])],
         needs: &[CHROMIUM],
-        runs_all_ignored: true,
+        ignore_reasons: &["needs chromium"],
         ..LONG
     },
     Suite {
@@ -178,7 +183,7 @@ const SUITES: &[Suite] = &[
         about: "builds and runs sample projects on other sqlx, kube and rustls versions, and checks what the library adds",
         programs: &[("examples programs", &["applications::*"])],
         needs: &[POSTGRES, KUBERNETES, MARIADB],
-        runs_all_ignored: true,
+        ignore_reasons: &["needs the registry"],
         // Each test compiles a project, which uses all cores.
         options: &["--test-threads=1"],
         ..LONG
@@ -188,7 +193,7 @@ const SUITES: &[Suite] = &[
         about: "the guide's migrations from other Rust libraries, each alongside the application's old release",
         programs: &[("examples programs", &["coming_from::*"])],
         needs: &[POSTGRES, KUBERNETES, REDIS],
-        runs_all_ignored: true,
+        ignore_reasons: &["needs the registry"],
         // The tests first compile those libraries.
         patience: Duration::from_secs(30 * 60),
         ..LONG
@@ -297,6 +302,15 @@ pub(crate) fn check() -> Result<()> {
     Ok(())
 }
 
+/// Fails if no suite runs a test that is ignored for `reason`, because that test would never run.
+pub(super) fn check_ignore_reason(reason: &str) -> Result<()> {
+    ensure!(
+        reason == CHILD_PROCESS || SUITES.iter().any(|suite| suite.runs_ignored(reason)),
+        "no suite runs a test with `#[ignore = {reason:?}]`: begin the reason with \"extended: \""
+    );
+    Ok(())
+}
+
 fn problems(targets: &[Target]) -> Vec<String> {
     let mut problems = Vec::new();
     for (row, _) in SUITES.iter().flat_map(|suite| suite.programs) {
@@ -337,12 +351,9 @@ impl Suite {
         Ok(selected)
     }
 
-    /// Returns whether the suite runs a test that is ignored for `reason`. Every suite runs the tests that need
-    /// root, which are ignored only so that a plain `cargo test` passes for other users.
+    /// Returns whether the suite runs a test that is ignored for `reason`.
     pub(super) fn runs_ignored(&self, reason: &str) -> bool {
-        self.runs_all_ignored
-            || reason == "needs root"
-            || (!self.is_gate() && reason.starts_with("extended: "))
+        self.ignore_reasons.iter().any(|prefix| reason.starts_with(prefix))
     }
 
     pub(super) fn has(&self, target: &Target, test: &str) -> bool {
@@ -405,7 +416,8 @@ mod tests {
         assert!(GATE.runs_ignored("needs root"));
         assert!(!GATE.runs_ignored("extended: measures speed"));
         assert!(named("raft")?.runs_ignored("extended: measures speed"));
-        assert!(!named("raft")?.runs_ignored("the entry point of a child process"));
+        assert!(!SUITES.iter().any(|suite| suite.runs_ignored(CHILD_PROCESS)));
+        assert!(check_ignore_reason("slow").is_err());
         Ok(())
     }
 
