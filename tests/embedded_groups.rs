@@ -7,6 +7,7 @@ use std::time::Duration;
 use anyhow::Result;
 use election::shards::ShardGroup;
 use election::{Candidate, Coordinator, FencingToken, LeadershipHandle};
+use election_conformance::assert_safe;
 use futures::FutureExt;
 use futures::future::try_join_all;
 use tokio::sync::{Notify, watch};
@@ -34,7 +35,7 @@ async fn each_leads_in_turn(members: Vec<Coordinator>) -> Result<FencingToken> {
                 won => break won?,
             }
         };
-        assert!(leadership.token() > last, "SAFETY BROKEN: {} follows {last}", leadership.token());
+        assert_safe!(leadership.token() > last, "{} follows {last}", leadership.token());
         last = leadership.token();
         // Ignore errors: if a stall has already ended the leadership, its record is still removed.
         leadership.resign().await.ok();

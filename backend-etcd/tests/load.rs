@@ -9,6 +9,7 @@ mod support;
 use std::time::Duration;
 
 use anyhow::Result;
+use election_conformance::assert_safe;
 use election_core::{ElectorExt, LeadershipHandle};
 use futures::StreamExt;
 use futures::stream;
@@ -49,9 +50,9 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
     let start = Instant::now();
     coordinator.close().await?;
     println!("closed in {:?}", start.elapsed());
-    assert!(
+    assert_safe!(
         held.iter().all(|leadership| leadership.check().is_err()),
-        "SAFETY BROKEN: the check of an ended leadership succeeds"
+        "the check of an ended leadership succeeds"
     );
     records(&etcd, "/election/", 0).await?;
     Ok(())

@@ -17,6 +17,7 @@ use std::time::Duration;
 
 use common::worker::{Worker, WorkerEvent};
 use common::{Cluster, TTL, block_until, elapsed, env_or, is_raft_leader, win};
+use election_conformance::assert_safe;
 
 use election_core::clock::Instant;
 use rustix::thread::{CpuSet, sched_setaffinity};
@@ -48,11 +49,11 @@ async fn crash_with_the_raft_leader(profile: &str) {
     workers.remove(id as usize - 1).kill();
     let next = win(&successor, &format!("e{id}")).await;
     let token = next.token().get();
-    assert!(token > tokens[id as usize - 1], "SAFETY BROKEN: tokens out of order");
+    assert_safe!(token > tokens[id as usize - 1], "tokens out of order");
     // The killed worker restarts with its member's data, and wins the election again.
     let restarted = start(id);
     next.resign().await.ok();
-    assert!(restarted.wins() > token, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(restarted.wins() > token, "tokens out of order");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]

@@ -244,6 +244,7 @@ fn decode(path: &str, data: &[u8]) -> Result<Checkpoint> {
 #[cfg(all(test, target_os = "linux"))]
 mod tests {
     use anyhow::Context;
+    use election_conformance::assert_safe;
     use election_core::Candidate;
     use election_core::backend::leader_record;
 
@@ -283,10 +284,7 @@ mod tests {
         assert!(!node.remove("/election/e", &first_seen).await?);
         leadership.save_checkpoint("fourth").await?;
         leadership.resign().await?;
-        assert!(
-            !node.remove("/election/e", &first_seen).await?,
-            "SAFETY BROKEN: a late removal deleted a newer save"
-        );
+        assert_safe!(!node.remove("/election/e", &first_seen).await?, "a late removal deleted a newer save");
         assert_eq!(
             coordinator.checkpoint("e").await?.value,
             "fourth",

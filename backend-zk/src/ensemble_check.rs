@@ -160,6 +160,8 @@ impl EnsembleCheck {
 
 #[cfg(test)]
 mod tests {
+    use election_conformance::assert_safe;
+
     use super::*;
 
     #[test]
@@ -173,7 +175,7 @@ mod tests {
         };
         assert!(is_verified(None, &["a", "b"], &["a"]));
         assert!(is_verified(Some("conflict"), &["a", "b"], &["a", "b"]));
-        assert!(!is_verified(Some("conflict"), &["a", "b"], &["a"]), "SAFETY BROKEN: b was silent");
-        assert!(!is_verified(Some("conflict"), &[], &["a"]), "SAFETY BROKEN: the lookup failed");
+        assert_safe!(!is_verified(Some("conflict"), &["a", "b"], &["a"]), "b was silent");
+        assert_safe!(!is_verified(Some("conflict"), &[], &["a"]), "the lookup failed");
     }
 }

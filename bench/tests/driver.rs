@@ -6,6 +6,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use bench::driver_process::Driver;
 use bench::environment::{Environment, Setting};
+use election_conformance::assert_safe;
 use serde_json::Value;
 use testkit::Backend;
 
@@ -90,7 +91,7 @@ async fn candidate(environment: &Environment) -> Result<()> {
     assert!(refusal["err"].as_str().is_some_and(|text| text.contains("nonsense")), "{refusal}");
     worker.send("campaign again")?;
     let again = worker.event("leader").await?;
-    assert!(number(&again, "token") > number(&leader, "token"), "SAFETY BROKEN");
+    assert_safe!(number(&again, "token") > number(&leader, "token"));
     worker.end().await
 }
 
@@ -210,7 +211,7 @@ async fn a_group_of_drivers() -> Result<()> {
     tokio::time::sleep(Duration::from_millis(200)).await;
     members[0].kill()?;
     let second = members[1].event("leader").await?;
-    assert!(number(&second, "token") > number(&first, "token"), "SAFETY BROKEN");
+    assert_safe!(number(&second, "token") > number(&first, "token"));
     // Restart the same member on the same data directory.
     members[0] = start(&environment, "candidate", 0, &["--observers", "2"])?;
     assert_eq!(members[0].event("notice").await?["val"], "b");

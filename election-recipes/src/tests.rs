@@ -218,10 +218,7 @@ async fn close_releases_nothing_while_any_kind_of_worker_can_still_act() -> Resu
             let mut closed = Box::pin(coordinator.close());
             assert!((&mut closed).now_or_never().is_none() && spawn(&coordinator).is_err(), "{queue}");
             let early = timeout(action, second.status().changed()).await;
-            assert!(
-                early.is_err() && guard.ignoring_stop().check().is_ok(),
-                "SAFETY BROKEN: two act in {queue}"
-            );
+            assert_safe!(early.is_err() && guard.ignoring_stop().check().is_ok(), "two act in {queue}");
             drop(guard);
             let closed = closed.await.map_err(|error| error.kind());
             assert_eq!(closed, if action > TTL * 30 { Err(ErrorKind::Refused) } else { Ok(()) }, "{queue}");
@@ -296,9 +293,9 @@ async fn a_worker_leads_by_its_deadline() {
     let mut status = worker.status();
     assert_eq!(changed(&mut status).await, Some(true));
     tokio::time::advance(TTL).now_or_never();
-    assert!(
+    assert_safe!(
         !worker.status().is_leader() && worker.status().leadership().is_none(),
-        "SAFETY BROKEN: it leads after its deadline"
+        "it leads after its deadline"
     );
     assert_eq!((worker.status().is_ready(), status.changed().now_or_never()), (false, Some(Some(false))));
 }
@@ -405,10 +402,7 @@ async fn every_kind_of_worker_waits_for_a_guard_also_when_it_has_failed_or_was_d
             sleep(TTL * 7).await; // the job runs a tick
             let (guard, second) = (first.status().leadership().unwrap(), spawn(&service.connect()).unwrap());
             let shutdown = (!is_dropped).then(|| tokio::spawn(first.shutdown()));
-            assert!(
-                timeout(TTL * 60, second.status().changed()).await.is_err(),
-                "SAFETY BROKEN: two act in {queue}"
-            );
+            assert_safe!(timeout(TTL * 60, second.status().changed()).await.is_err(), "two act in {queue}");
             if let Some(shutdown) = shutdown {
                 let error = shutdown.now_or_never().expect(queue).unwrap().unwrap_err();
                 assert!(error.to_string().contains("a leadership guard is still held"), "{error}");
@@ -466,7 +460,7 @@ fn a_leadership_that_has_timed_out_outlasts_the_runtime() {
         claim
     });
     drop(runtime);
-    assert!(claim.check().is_ok(), "SAFETY BROKEN: it has resigned while the thread may act");
+    assert_safe!(claim.check().is_ok(), "it has resigned while the thread may act");
 }
 
 #[tokio::test(start_paused = true)]

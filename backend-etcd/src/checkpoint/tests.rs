@@ -1,6 +1,7 @@
 //! Tests checkpoint loads and saves on a real server. The record is not watched, so only the server can
 //! reject a save.
 
+use election_conformance::assert_safe;
 use election_core::backend::Backend;
 use testkit::etcd::EtcdAdmin;
 
@@ -51,7 +52,7 @@ async fn a_late_duplicate_of_a_save_changes_nothing() {
     }
     for duplicate in duplicates {
         let response = requests::txn(&etcd.servers, OPERATION, etcd.timeouts(), duplicate).await.unwrap();
-        assert!(!response.succeeded(), "SAFETY BROKEN: a late save was accepted");
+        assert_safe!(!response.succeeded(), "a late save was accepted");
     }
     assert_eq!(
         fixture.load().await.unwrap(),

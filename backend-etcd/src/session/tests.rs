@@ -1,5 +1,6 @@
 //! Session tests, mostly renewals that fail partway on a real server.
 
+use election_conformance::assert_safe;
 use election_core::Timing;
 use election_core::backend::TimingExt;
 use testkit::etcd::{Etcd, EtcdAdmin};
@@ -153,7 +154,7 @@ async fn a_renewal_on_a_hung_server_does_not_extend_the_deadline() {
         Duration::from_secs(4),
         replace_lease(&fixture.servers, &fixture.session, SECONDS),
     );
-    assert!(!matches!(renewal.await, Ok(Ok(()))), "SAFETY BROKEN: a paused server has renewed");
+    assert_safe!(!matches!(renewal.await, Ok(Ok(()))), "a paused server has renewed");
     assert_eq!(fixture.session.state.valid().unwrap(), deadline, "SAFETY BROKEN: the deadline has moved");
     fixture.etcd.resume(0).unwrap();
     replace_lease(&fixture.servers, &fixture.session, SECONDS).await.unwrap();

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use election_conformance::assert_safe;
 use election_core::{ErrorKind, Loss};
 use election_etcd::RecordFence;
 use testkit::proxy::Direction;
@@ -92,7 +93,7 @@ async fn a_fence_in_etcd_holds_as_long_as_the_record() -> Result<()> {
     let txn = election_etcd::etcd_client::Txn::new().when([fence.compare()]).and_then(write("two"));
     let url = format!("http://{}", etcd.endpoints()[0]);
     let mut client = election_etcd::etcd_client::Client::connect([url], None).await?;
-    assert!(!client.txn(txn).await?.succeeded(), "SAFETY BROKEN: a past leader's write was accepted");
+    assert_safe!(!client.txn(txn).await?.succeeded(), "a past leader's write was accepted");
     assert_eq!(
         admin.records("ledger").await?[0].value,
         b"one",

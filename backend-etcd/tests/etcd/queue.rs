@@ -4,6 +4,7 @@ use std::collections::HashSet;
 use std::time::Duration;
 
 use anyhow::Result;
+use election_conformance::assert_safe;
 use election_core::LeaderEvent;
 use testkit::proxy::Direction;
 use tokio::time::Instant;
@@ -140,11 +141,11 @@ async fn an_elector_reuses_its_key() -> Result<()> {
         let place = round % 2;
         let waiter = spawn_campaign(&electors[place], &format!("w-{place}"));
         names.extend(records(&etcd, "/election/billing/", 2).await?.into_iter().map(|record| record.key));
-        assert!(!waiter.is_finished(), "SAFETY BROKEN: a waiter has won early");
+        assert_safe!(!waiter.is_finished(), "a waiter has won early");
         let token = leadership.token();
         leadership.resign().await?;
         leadership = within(waiter).await???;
-        assert!(leadership.token() > token, "SAFETY BROKEN: tokens out of order");
+        assert_safe!(leadership.token() > token, "tokens out of order");
         leadership.check().unwrap();
     }
     assert_eq!(names.len(), 2, "{names:?}");
@@ -178,7 +179,7 @@ async fn foreign_keys_do_not_block_an_election() -> Result<()> {
     }
     leadership.resign().await?;
     let second = within(waiter).await???;
-    assert!(!late.is_finished(), "SAFETY BROKEN: a waiter has won early");
+    assert_safe!(!late.is_finished(), "a waiter has won early");
     second.resign().await?;
     within(late).await???.resign().await?;
     Ok(())

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
+use election_conformance::assert_safe;
 use election_core::clock::{BootClock, Clock};
 use election_core::{LeaderEvent, Loss};
 use testkit::etcd::EtcdOptions;
@@ -80,7 +81,7 @@ async fn a_ttl_raised_by_the_server_is_not_relied_on() -> Result<()> {
         // A session with a TTL of one second may expire on a busy machine.
         let Ok(until) = leadership.valid_until() else { break };
         let left = until.saturating_duration_since(BootClock.now());
-        assert!(left < Duration::from_secs(1), "SAFETY BROKEN: valid for {left:?}");
+        assert_safe!(left < Duration::from_secs(1), "valid for {left:?}");
         tokio::time::sleep(Duration::from_millis(100)).await;
     }
     Ok(())

@@ -1,6 +1,7 @@
 //! Checkpoints, which are stored in an annotation of the election's Lease.
 
-use anyhow::{Context, Result, bail, ensure};
+use anyhow::{Context, Result, bail};
+use election_conformance::assert_safe;
 use election_core::{Checkpoint, ErrorKind};
 use kube::api::DeleteParams;
 use serde_json::json;
@@ -46,7 +47,7 @@ async fn a_save_that_arrives_late_does_not_replace_a_later_one() -> Result<()> {
     drop(gate);
     tap.sends(1, |exchange| exchange.is_election_write).await?;
     let found = tap.coordinator.checkpoint(ELECTION).await?;
-    ensure!(found.value == "later", "SAFETY BROKEN: {found:?}");
+    assert_safe!(found.value == "later", "{found:?}");
     Ok(())
 }
 
@@ -64,7 +65,7 @@ async fn a_leader_that_has_not_heard_of_its_successor_saves_nothing() -> Result<
     leader.check().context("not exercised: it has heard")?;
     let saved = leader.save_checkpoint("deposed").await;
     let found = successor.load_checkpoint().await?;
-    ensure!(found.value == "successor", "SAFETY BROKEN: {found:?}");
+    assert_safe!(found.value == "successor", "{found:?}");
     assert_eq!(saved.expect_err("SAFETY BROKEN: a deposed leader has saved").kind(), ErrorKind::NotLeader);
     Ok(())
 }
@@ -181,7 +182,7 @@ async fn the_checkpoint_can_be_removed_after_the_last_leader_has_crashed() -> Re
     let coordinator = connect(&admin, "").await?;
     // Retry the removal, because a renewal that was already in flight makes the leader look alive.
     until("the removal", HANG, || async { Ok(coordinator.remove_checkpoint(ELECTION).await.ok()) }).await?;
-    ensure!(leader.check().is_err(), "SAFETY BROKEN: removed while {leader:?} leads");
+    assert_safe!(leader.check().is_err(), "removed while {leader:?} leads");
     assert_eq!(coordinator.checkpoint(ELECTION).await?, Checkpoint::default());
     Ok(())
 }

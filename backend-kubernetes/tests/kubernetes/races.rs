@@ -3,8 +3,8 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election_conformance::assert_lost;
 use election_conformance::assert_not_expired;
+use election_conformance::{assert_lost, assert_safe};
 use election_core::{Leader, LeaderEvent, Loss};
 use futures::future::try_join_all;
 use kube::api::{DeleteParams, ListParams, PostParams};
@@ -49,7 +49,7 @@ async fn a_slow_claim_does_not_lead_on_later_renewals_of_its_session() -> Result
     let deadline = campaign.wins().await?.valid_until()?;
     let writes = tap.exchanges().into_iter().filter(|one| one.is_election_write && one.status == 200);
     let written = writes.map(|exchange| exchange.sent).max().context("no write")?;
-    ensure!(deadline < written + ttl(), "SAFETY BROKEN: valid until {deadline:?}, written at {written:?}");
+    assert_safe!(deadline < written + ttl(), "valid until {deadline:?}, written at {written:?}");
     Ok(())
 }
 
@@ -64,7 +64,7 @@ async fn a_leader_that_can_write_all_but_its_lease_stops_before_its_successor_st
     let _gate = first.hold(Hold::Requests).await;
     let _successor = next.succeeds(&leader).await?;
     // `Deposed` would mean that the leader stopped only when it learned of the takeover, which is too late.
-    ensure!(leader.check() != Err(Loss::Deposed), "SAFETY BROKEN: {leader:?} led until it was replaced");
+    assert_safe!(leader.check() != Err(Loss::Deposed), "{leader:?} led until it was replaced");
     assert_lost(leader.check(), Loss::Unproven);
     Ok(())
 }
@@ -314,11 +314,8 @@ async fn another_clients_holder_is_observed_between_our_tokens_and_waited_out() 
     let Leader { token, value, .. } = seen.leader().context("no leader")?;
     assert_eq!(testkit::within("the loss", HANG, leader.ended()).await?, Loss::Deposed);
     let successor = lead(&coordinator).await?;
-    ensure!(began.elapsed().as_secs() >= seconds, "SAFETY BROKEN: taken over after {:?}", began.elapsed());
-    assert!(
-        leader.token() < *token && *token < successor.token() && value.is_empty(),
-        "SAFETY BROKEN: {seen:?}"
-    );
+    assert_safe!(began.elapsed().as_secs() >= seconds, "taken over after {:?}", began.elapsed());
+    assert_safe!(leader.token() < *token && *token < successor.token() && value.is_empty(), "{seen:?}");
     sees_leader(&mut events, &successor).await
 }
 

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use election_conformance::assert_safe;
 use election_core::{Candidate, Coordinator, ErrorKind, LeaderEvent};
 use futures::future::try_join_all;
 use futures::{StreamExt, TryStreamExt};
@@ -98,7 +99,7 @@ async fn a_leadership_survives_a_hanging_server_and_a_rolling_upgrade() -> Resul
     next.waits_behind(&leader)?;
     let token = leader.token();
     leader.resign().await?;
-    assert!(next.wins().await?.token() > token, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(next.wins().await?.token() > token, "tokens out of order");
     Ok(())
 }
 

@@ -4,7 +4,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election_conformance::assert_not_expired;
+use election_conformance::{assert_not_expired, assert_safe};
 use election_core::{Candidate, Coordinator, LeaderEvent, LeaderEvents, Leadership};
 use election_kubernetes::Config;
 use futures::TryStreamExt;
@@ -173,8 +173,8 @@ impl Campaign {
     /// Waits for the campaign to win, and checks that `former` has already stopped and has a lower token.
     pub(crate) async fn succeeds(self, former: &Leadership) -> Result<Leadership> {
         let successor = self.wins().await?;
-        ensure!(former.check().is_err(), "SAFETY BROKEN: {former:?} and {successor:?} both lead");
-        ensure!(successor.token() > former.token(), "SAFETY BROKEN: {successor:?} after {former:?}");
+        assert_safe!(former.check().is_err(), "{former:?} and {successor:?} both lead");
+        assert_safe!(successor.token() > former.token(), "{successor:?} after {former:?}");
         Ok(successor)
     }
 
@@ -186,6 +186,7 @@ impl Campaign {
     /// cannot expire while the machine stalls, such as a write that is held back. Otherwise use
     /// `waits_behind`.
     pub(crate) fn check_waiting(&self) -> Result<()> {
+        // Return an error instead of panicking, so that `waits_behind` can first report a stall.
         ensure!(!self.0.is_finished(), "SAFETY BROKEN: a campaign that must wait has ended");
         Ok(())
     }

@@ -5,6 +5,7 @@ use std::sync::{Arc, LazyLock};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use election_conformance::assert_safe;
 use election_core::clock::Instant;
 use election_core::{Candidate, Checkpoint, Coordinator, Leadership, MAX_VALUE_BYTES};
 use election_embedded::network::{
@@ -130,7 +131,7 @@ async fn a_majority_founds_a_group_after_the_longest_ttl_and_a_latecomer_joins_i
     group.start(3).await?;
     let embedded = Coordinator::connect(group.config("&node=2")?).await?;
     let leadership = lead(&embedded, "e", Candidate::new("a")?).await?;
-    assert!(Instant::now() >= started + MAX_TTL, "SAFETY BROKEN: founded before the longest TTL was over");
+    assert_safe!(Instant::now() >= started + MAX_TTL, "founded before the longest TTL was over");
     until("readiness", PATIENCE, || async {
         Ok(embedded.backend::<Paxos>().unwrap().is_ready().await.then_some(()))
     })
@@ -177,7 +178,7 @@ async fn five_members_survive_the_loss_of_two_proposers_with_their_leaderships()
         group.stop(proposer).await?;
     }
     let later = lead(&client, "other", Candidate::new("a")?).await?;
-    assert!(later.token() > leadership.check()?, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(later.token() > leadership.check()?, "tokens out of order");
     let admin = group.config("")?.admin().await?;
     assert_eq!(admin.elections().await?.len(), 2);
     Ok(())
@@ -197,8 +198,8 @@ async fn a_restart_of_a_majority_ends_every_leadership_before_the_next_begins() 
     }
     group.start_all(others).await?;
     let new = lead(&second, "e", Candidate::new("b")?).await?;
-    assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
-    assert!(new.token() > old.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(old.check().is_err(), "two leaders");
+    assert_safe!(new.token() > old.token(), "tokens out of order");
     group.ready().await.map(drop)
 }
 
@@ -332,7 +333,7 @@ async fn a_state_of_many_chunks_is_transferred_under_writes() -> Result<()> {
     group.stop(proposer).await?;
     let later = lead(&client, "other", Candidate::new("a")?).await?;
     for leadership in &leaderships {
-        assert!(later.token() > leadership.check()?, "SAFETY BROKEN: tokens out of order");
+        assert_safe!(later.token() > leadership.check()?, "tokens out of order");
     }
     Ok(())
 }

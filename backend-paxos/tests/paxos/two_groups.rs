@@ -3,6 +3,7 @@
 use std::net::SocketAddr;
 
 use anyhow::{Result, bail};
+use election_conformance::assert_safe;
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator, ErrorKind};
 use election_embedded::network::{ClusterClient, Request, Response, Security};
@@ -26,7 +27,7 @@ fn first(count: usize, group: &Group, parameters: &str) -> Result<Config> {
 }
 
 async fn founds_no_group(member: &Member) {
-    assert!(timeout(MAX_TTL * 3 / 2, member.ready()).await.is_err(), "SAFETY BROKEN: there are two groups");
+    assert_safe!(timeout(MAX_TTL * 3 / 2, member.ready()).await.is_err(), "there are two groups");
 }
 
 #[tokio::test(flavor = "multi_thread")]
@@ -54,7 +55,7 @@ async fn members_with_a_longer_list_found_no_group_until_the_old_one_has_ended()
         member.shutdown().await;
     }
     let _new = lead(&five.client().await?, "e", Candidate::new("b")?).await?;
-    assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
+    assert_safe!(old.check().is_err(), "two leaders");
     Ok(())
 }
 

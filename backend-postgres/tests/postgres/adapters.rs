@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
 use anyhow::{Context, Result, bail, ensure};
-use election_conformance::large;
+use election_conformance::{assert_safe, large};
 use election_core::backend::ErrorExt;
 use election_core::{BoxError, Candidate, Coordinator, ErrorKind, Loss};
 use election_postgres::{Adapter, Config};
@@ -314,7 +314,7 @@ async fn the_response_to_another_statement_proves_no_renewal() -> Result<()> {
         let deadline = leader.valid_until()?;
         let has_ended = || async {
             let now = leader.valid_until().ok();
-            ensure!(now <= Some(deadline), "SAFETY BROKEN: renewed by a statement that never ran");
+            assert_safe!(now <= Some(deadline), "renewed by a statement that never ran");
             Ok(now.is_none().then_some(()))
         };
         until("the end of the leadership", HANG, has_ended).await

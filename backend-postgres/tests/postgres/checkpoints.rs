@@ -4,6 +4,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use election_conformance::assert_safe;
 use election_core::{Candidate, Checkpoint, Coordinator, ErrorKind};
 use election_postgres::{Config, RecordFence};
 use testkit::postgres::Postgres;
@@ -44,7 +45,7 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
     // A retry of the last save succeeds.
     ensure!(postgres.sql(0, &saves[1]).await?.ends_with("(t)"));
     postgres.sql(0, &saves[0]).await?;
-    ensure!(leader.load_checkpoint().await?.value == "second", "SAFETY BROKEN: an earlier save took effect");
+    assert_safe!(leader.load_checkpoint().await?.value == "second", "an earlier save took effect");
 
     // The retry also succeeds after a newer save in a transaction, and does not overwrite the newer value.
     postgres.sql(0, &RecordFence::new(&leader)?.save_checkpoint_sql(b"overtaking")?).await?;
@@ -54,7 +55,7 @@ async fn a_save_is_one_request_whose_late_copy_changes_nothing() -> Result<()> {
     leader.resign().await?;
     let successor = lead(&coordinator, "e").await?;
     successor.save_checkpoint("third").await?;
-    ensure!(postgres.sql(0, &saves[1]).await.is_err(), "SAFETY BROKEN: a past leader's save was accepted");
+    assert_safe!(postgres.sql(0, &saves[1]).await.is_err(), "a past leader's save was accepted");
     loads(&successor, "third").await?;
 
     successor.resign().await?;
@@ -80,15 +81,9 @@ async fn a_late_removal_spares_a_newer_save() -> Result<()> {
     removals.retain(|sql| sql.contains("remove_checkpoint("));
     ensure!(removals.len() == 4, "{removals:?}");
     for removal in removals {
-        ensure!(
-            postgres.sql(0, &removal).await?.ends_with("(f)"),
-            "SAFETY BROKEN: {removal} removed a newer save"
-        );
+        assert_safe!(postgres.sql(0, &removal).await?.ends_with("(f)"), "{removal} removed a newer save");
     }
-    ensure!(
-        coordinator.checkpoint("e").await?.value == "newer",
-        "SAFETY BROKEN: an acknowledged save was lost"
-    );
+    assert_safe!(coordinator.checkpoint("e").await?.value == "newer", "an acknowledged save was lost");
     Ok(())
 }
 
@@ -135,7 +130,7 @@ async fn cursor_and_data_commit_together_and_before_the_successor_loads() -> Res
     transaction.batch_execute("INSERT INTO writes VALUES (1)").await?;
     transaction.commit().await?;
     let successor = waiting.wins().await?;
-    ensure!(postgres.sql(0, &late).await.is_err(), "SAFETY BROKEN: a past leader has saved");
+    assert_safe!(postgres.sql(0, &late).await.is_err(), "a past leader has saved");
     loads(&successor, "1").await?;
     shows(&postgres, "SELECT n FROM writes", "1").await
 }
@@ -159,10 +154,7 @@ async fn a_leader_that_is_shutting_down_saves_in_its_transaction() -> Result<()>
             anyhow::Ok(())
         });
     worker.await?;
-    ensure!(
-        coordinator.checkpoint("e").await?.value == "last",
-        "SAFETY BROKEN: an acknowledged save was lost"
-    );
+    assert_safe!(coordinator.checkpoint("e").await?.value == "last", "an acknowledged save was lost");
     Ok(())
 }
 
@@ -222,9 +214,9 @@ async fn after_a_failover_a_checkpoint_may_be_stale_until_it_is_saved() -> Resul
     ensure!(loaded.value == "replicated" && loaded.may_be_stale, "{loaded:?}");
     ensure!(!loaded.epoch_age.is_zero() && loaded.epoch_age <= opens.elapsed(), "{loaded:?}");
     successor.save_checkpoint("new").await?;
-    ensure!(
+    assert_safe!(
         successor.load_checkpoint().await? == Checkpoint::new("new", successor.token()),
-        "SAFETY BROKEN: an acknowledged save was lost"
+        "an acknowledged save was lost"
     );
     let absent = second.checkpoint("other").await?;
     ensure!(absent.token.is_none() && absent.may_be_stale, "{absent:?}");

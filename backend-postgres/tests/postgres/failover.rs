@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use election_conformance::assert_safe;
 use election_core::{Coordinator, FencingToken, LeaderEvent, Loss, clock::Instant};
 use election_postgres::{Config, RecordFence};
 use futures::{StreamExt, TryStreamExt, future::ready};
@@ -33,7 +34,7 @@ async fn with_a_synchronous_standby_the_old_leader_stops_before_the_new_one_star
     let token = Some(successor.token());
     let mut seen = events.try_filter(|event| ready(event.leader().map(|leader| leader.token) == token));
     ensure!(timeout(HANG, seen.try_next()).await??.is_some());
-    ensure!(first.candidates("e").await.is_err(), "SAFETY BROKEN: a list from the old primary");
+    assert_safe!(first.candidates("e").await.is_err(), "a list from the old primary");
 
     // The epoch is stored as open, so a later process does not wait again.
     let (later, begun) = (connect(&servers[1..], "").await?, Instant::now());
@@ -54,7 +55,7 @@ async fn a_new_epoch_waits_for_a_leader_that_has_just_renewed() -> Result<()> {
     let second = connect(&servers[1..], "").await?;
     let event = second.elector("e")?.observe().try_next().await?;
     let is_unknown = matches!(event, Some(LeaderEvent::Disconnected { .. }));
-    ensure!(is_unknown || leader.check().is_err(), "SAFETY BROKEN: {event:?} while the old leader is valid");
+    assert_safe!(is_unknown || leader.check().is_err(), "{event:?} while the old leader is valid");
     Campaign::start(&second, "e").succeeds(&leader).await.map(drop)
 }
 
@@ -127,7 +128,7 @@ async fn no_token_repeats_when_an_asynchronous_standby_has_lost_commits() -> Res
     postgres.promote(1).await?;
     let rows = postgres.sql(1, "SELECT token FROM election.candidates").await?;
     ensure!(rows == past.token().to_string(), "not exercised: no commit was lost: {rows}");
-    ensure!(postgres.sql(1, fence.sql()).await.is_err(), "SAFETY BROKEN: a past leader passed the fence");
+    assert_safe!(postgres.sql(1, fence.sql()).await.is_err(), "a past leader passed the fence");
     Campaign::start(&connect(&servers, "").await?, "e").succeeds(&last).await.map(drop)
 }
 
@@ -140,7 +141,7 @@ async fn an_asynchronous_primary_that_keeps_running_keeps_its_own_leader() -> Re
     shows(&postgres, "SELECT replay_lsn = pg_current_wal_lsn() FROM pg_stat_replication", "t").await?;
     postgres.promote(1).await?;
     let new = lead(&connect(&servers[1..], "").await?, "e").await?;
-    ensure!(new.check()? > old.check()?, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(new.check()? > old.check()?, "tokens out of order");
     Ok(())
 }
 

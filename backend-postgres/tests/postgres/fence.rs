@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
+use election_conformance::assert_safe;
 use election_core::{Coordinator, ErrorKind, LeadershipHandle};
 use election_postgres::RecordFence;
 use futures::future::try_join_all;
@@ -106,7 +107,7 @@ async fn the_fence_works_in_a_transaction_of_sqlx() -> Result<()> {
     let _successor = waiting.wins().await?;
     let error = fence.lock(&mut pool.begin().await?).await.expect_err("SAFETY BROKEN");
     ensure!(error.kind() == ErrorKind::NotLeader, "{error}");
-    ensure!(writes_of(&postgres, &handle).await? == 1, "SAFETY BROKEN");
+    assert_safe!(writes_of(&postgres, &handle).await? == 1);
     Ok(())
 }
 
@@ -130,10 +131,7 @@ async fn a_leader_that_is_idle_in_its_transaction_is_replaced_and_commits_nothin
     transaction.batch_execute(&write(&leader)).await?;
     link.sever();
     let _successor = waiting.succeeds(&leader).await?;
-    ensure!(
-        transaction.commit().await.is_err() && writes_of(&postgres, &leader).await? == 0,
-        "SAFETY BROKEN"
-    );
+    assert_safe!(transaction.commit().await.is_err() && writes_of(&postgres, &leader).await? == 0);
     Ok(())
 }
 
@@ -298,7 +296,7 @@ async fn overlapping_transactions_of_an_expired_leader_do_not_starve_its_success
         postgres.sql(0, &write(&successor)).await
     };
     tokio::try_join!(writers, takeover)?;
-    ensure!(postgres.sql(0, OUT_OF_ORDER).await? == "0", "SAFETY BROKEN: a write after the successor's");
+    assert_safe!(postgres.sql(0, OUT_OF_ORDER).await? == "0", "a write after the successor's");
     ensure!(writes_of(&postgres, &leader).await? >= 3, "not exercised: hardly a fenced write");
     Ok(())
 }
@@ -338,7 +336,7 @@ async fn under_constant_handovers_no_write_follows_one_of_a_later_leader() -> Re
     }
     drop((current, leader));
     writers.join_all().await.into_iter().collect::<Result<()>>()?;
-    ensure!(postgres.sql(0, OUT_OF_ORDER).await? == "0", "SAFETY BROKEN: a write after the successor's");
+    assert_safe!(postgres.sql(0, OUT_OF_ORDER).await? == "0", "a write after the successor's");
     ensure!(
         postgres.sql(0, "SELECT count(*) > 150 FROM writes").await? == "t",
         "not exercised: hardly a fenced write"

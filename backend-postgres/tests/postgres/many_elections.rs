@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
+use election_conformance::assert_safe;
 use election_core::{Coordinator, Leadership, Worker};
 use futures::future::try_join_all;
 use testkit::postgres::Postgres;
@@ -45,7 +46,7 @@ async fn one_session_leads_five_thousand_elections_and_another_takes_them_all_ov
     try_join_all(led.into_iter().map(Leadership::resign)).await?;
     for (token, campaign) in tokens.into_iter().zip(&mut waiting) {
         let successor = campaign.wins().await?;
-        ensure!(successor.token() > token, "SAFETY BROKEN: {successor:?} after {token}");
+        assert_safe!(successor.token() > token, "{successor:?} after {token}");
         successors.push(successor);
     }
     kept.iter().try_for_each(|leader| leader.check().map(drop))?;

@@ -3,6 +3,7 @@
 use std::sync::{Arc, Mutex};
 
 use anyhow::{Result, ensure};
+use election_conformance::assert_safe;
 use election_core::clock::Instant;
 use election_core::{Candidate, Coordinator};
 use election_postgres::Config;
@@ -84,7 +85,7 @@ async fn an_expiry_that_arrives_after_a_renewal_ends_nothing() -> Result<()> {
     postgres.sql(0, "SELECT election.renew(7, 1)").await?;
     postgres.sql(0, &expiry).await?;
     let live = postgres.sql(0, "SELECT count(*) FROM election.sessions WHERE id = 7 AND NOT ended").await?;
-    ensure!(live == "1", "SAFETY BROKEN: a session was ended right after its renewal");
+    assert_safe!(live == "1", "a session was ended right after its renewal");
     Ok(())
 }
 
@@ -155,6 +156,6 @@ async fn a_join_that_overlaps_the_start_of_an_epoch_does_not_win() -> Result<()>
         Ok(gate.batch_execute("ROLLBACK").await?)
     };
     let (leads, ()) = tokio::try_join!(join, new_epoch)?;
-    ensure!(leads == "f", "SAFETY BROKEN: elected beside the leader of the same epoch");
+    assert_safe!(leads == "f", "elected beside the leader of the same epoch");
     Ok(())
 }

@@ -1,6 +1,7 @@
 //! A schema that is reset, restored or emptied while processes use it.
 
 use anyhow::{Result, ensure};
+use election_conformance::assert_safe;
 use election_core::{Candidate, Coordinator, Leadership, Loss};
 use election_postgres::Config;
 use testkit::postgres::{Postgres, PostgresOptions};
@@ -73,7 +74,7 @@ async fn a_process_that_gets_a_lower_token_than_before_begins_an_epoch() -> Resu
     let token = leader.token();
     leader.resign().await?;
     postgres.sql(0, "SELECT setval('election.numbers', 1)").await?;
-    ensure!(lead(&coordinator, "e").await?.token() > token, "SAFETY BROKEN: the tokens have fallen");
+    assert_safe!(lead(&coordinator, "e").await?.token() > token, "the tokens have fallen");
     Ok(())
 }
 
@@ -140,9 +141,9 @@ async fn a_restart_begins_an_epoch_only_at_an_address_that_no_session_has_used()
     postgres.restart(0).await?;
     ensure!(open(&tcp).await? == "1", "the administrator's address counts");
     postgres.restart(0).await?;
-    ensure!(open(&socket).await? == "2", "SAFETY BROKEN: an unknown address");
+    assert_safe!(open(&socket).await? == "2", "an unknown address");
     postgres.restart(0).await?;
-    ensure!(open(&tcp).await? == "3", "SAFETY BROKEN: an address of the former server");
+    assert_safe!(open(&tcp).await? == "3", "an address of the former server");
     ensure!(open(&socket).await? == "3");
     for url in [&socket, &tcp] {
         postgres.restart(0).await?;

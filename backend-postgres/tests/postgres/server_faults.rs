@@ -4,7 +4,7 @@ use std::fs::{self, Permissions};
 use std::os::unix::fs::PermissionsExt;
 
 use anyhow::{Context, Result, ensure};
-use election_conformance::assert_lost;
+use election_conformance::{assert_lost, assert_safe};
 use election_core::Loss;
 use testkit::WorkDir;
 use testkit::need::{self, Tool};
@@ -28,7 +28,7 @@ async fn leader_and_queue_survive_a_crash_shorter_than_the_ttl() -> Result<()> {
     let (leader, waiting) = lead_and_queue(&first, &second).await?;
     postgres.restart(0).await?;
     let rows = postgres.sql(0, "SELECT count(*) FROM election.candidates").await?;
-    ensure!(rows == "2", "SAFETY BROKEN: acknowledged joins were lost");
+    assert_safe!(rows == "2", "acknowledged joins were lost");
     waiting.keeps_its_turn(leader).await
 }
 
@@ -40,7 +40,7 @@ async fn a_paused_server_ends_the_leadership_at_its_deadline() -> Result<()> {
     let (leader, waiting) = lead_and_queue(&first, &second).await?;
     postgres.pause(0)?;
     sleep(ttl()).await;
-    ensure!(leader.check().is_err(), "SAFETY BROKEN: {leader:?}");
+    assert_safe!(leader.check().is_err(), "{leader:?}");
     assert_lost(leader.check(), Loss::Unproven);
     sleep(ttl()).await;
     postgres.resume(0)?;

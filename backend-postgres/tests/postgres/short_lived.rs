@@ -1,6 +1,7 @@
 //! Short-lived processes, each of which exits before a dead leader has expired or a new epoch has opened.
 
 use anyhow::{Result, bail, ensure};
+use election_conformance::assert_safe;
 use election_core::clock::Instant;
 use election_core::{Candidate, Leadership, Loss};
 use testkit::postgres::{Postgres, PostgresOptions};
@@ -63,7 +64,7 @@ async fn short_campaigns_never_outlast_a_leader_that_renews() -> Result<()> {
     let claim = leader.check();
     // `Unproven` means a late renewal. Any other loss means that the leader's session was ended before its deadline.
     ensure!(claim != Err(Loss::Unproven), "TIMING: the leader did not renew in time");
-    ensure!(!is_replaced && claim.is_ok(), "SAFETY BROKEN: {leader:?} was outlasted");
+    assert_safe!(!is_replaced && claim.is_ok(), "{leader:?} was outlasted");
     shows(&postgres, "SELECT count(*) > 0 FROM election.sessions WHERE left_ms < ttl_ms", "t").await
 }
 
@@ -90,7 +91,7 @@ async fn processes_that_are_killed_leave_their_timers_behind() -> Result<()> {
         won = relay(server, &leader, true) => won,
         gone = shows(&postgres, &is_left, "0") => gone,
     }?;
-    ensure!(leader.check().is_err(), "SAFETY BROKEN: {leader:?}");
+    assert_safe!(leader.check().is_err(), "{leader:?}");
     Ok(())
 }
 
@@ -105,7 +106,7 @@ async fn the_only_try_of_a_process_wins_behind_a_leader_that_is_long_dead() -> R
     let elector = connect(&postgres.endpoints(), "").await?.elector("e")?;
     let won = timeout(HANG, elector.try_campaign(Candidate::new("b")?)).await??;
     ensure!(won.is_some(), "the dead leader was taken for a living one");
-    ensure!(leader.check().is_err(), "SAFETY BROKEN: {leader:?}");
+    assert_safe!(leader.check().is_err(), "{leader:?}");
     Ok(())
 }
 
@@ -121,7 +122,7 @@ async fn single_tries_together_open_an_epoch() -> Result<()> {
     for _ in 0..4 {
         let process = connect(&postgres.endpoints(), "").await?;
         if let Ok(Some(_)) = process.elector("e")?.try_campaign(Candidate::new("a")?).await {
-            ensure!(Instant::now() >= begun + wait, "SAFETY BROKEN: the epoch was opened early");
+            assert_safe!(Instant::now() >= begun + wait, "the epoch was opened early");
             return Ok(());
         }
         process.close().await?;

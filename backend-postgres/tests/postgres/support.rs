@@ -3,8 +3,8 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use anyhow::{Context, Result, bail, ensure};
-use election_conformance::assert_not_expired;
+use anyhow::{Context, Result, bail};
+use election_conformance::{assert_not_expired, assert_safe};
 use election_core::{BoxError, Candidate, Coordinator, ErrorKind, Leadership};
 use election_postgres::Adapter;
 use election_postgres::Config;
@@ -161,8 +161,8 @@ impl Campaign {
     /// Waits for the campaign to win, and checks that `former` has already stopped and has a lower token.
     pub(crate) async fn succeeds(self, former: &Leadership) -> Result<Leadership> {
         let successor = self.wins().await?;
-        ensure!(former.check().is_err(), "SAFETY BROKEN: {former:?} and {successor:?} both lead");
-        ensure!(successor.token() > former.token(), "SAFETY BROKEN: {successor:?} after {former:?}");
+        assert_safe!(former.check().is_err(), "{former:?} and {successor:?} both lead");
+        assert_safe!(successor.token() > former.token(), "{successor:?} after {former:?}");
         Ok(successor)
     }
 
@@ -183,7 +183,7 @@ impl Campaign {
         self.waits_behind(&leader, ttl() / 3).await?;
         let token = leader.check()?;
         leader.resign().await?;
-        ensure!(self.wins().await?.token() > token, "SAFETY BROKEN: tokens out of order");
+        assert_safe!(self.wins().await?.token() > token, "tokens out of order");
         Ok(())
     }
 }
@@ -218,7 +218,7 @@ pub(crate) async fn renewed(leader: &Leadership) -> Result<()> {
 /// Checks that `leader` loads `value`, the last one that was saved.
 pub(crate) async fn loads(leader: &Leadership, value: &str) -> Result<()> {
     let loaded = leader.load_checkpoint().await?;
-    ensure!(loaded.value == value.as_bytes(), "SAFETY BROKEN: an acknowledged save was lost: {loaded:?}");
+    assert_safe!(loaded.value == value.as_bytes(), "an acknowledged save was lost: {loaded:?}");
     Ok(())
 }
 

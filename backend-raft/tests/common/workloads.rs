@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
+use election_conformance::assert_safe;
 use election_core::{Coordinator, Leadership};
 use tokio::task::JoinHandle;
 use tokio::time::Instant;
@@ -94,11 +95,11 @@ impl Contenders {
                         Err(error) => panic!("{error}"),
                     };
                     if leadership.check().is_ok() {
-                        assert!(!held.swap(true, Ordering::SeqCst), "SAFETY BROKEN: two lead at once");
+                        assert_safe!(!held.swap(true, Ordering::SeqCst), "two lead at once");
                         let token = leadership.token().get();
-                        assert!(
+                        assert_safe!(
                             last.swap(token, Ordering::SeqCst) < token,
-                            "SAFETY BROKEN: a token is not larger than the last"
+                            "a token is not larger than the last"
                         );
                         tokio::time::sleep(Duration::from_millis(1)).await;
                         held.store(false, Ordering::SeqCst);

@@ -8,6 +8,7 @@ use crate::common::{
     win_at_once,
 };
 
+use election_conformance::assert_safe;
 use election_core::clock::Instant;
 use election_core::{Coordinator, ElectionName, ErrorKind, FencingToken, Loss};
 use election_raft::Raft;
@@ -138,7 +139,7 @@ async fn a_removed_record_and_an_ended_session_are_reported_precisely() {
     let session = client.session_id().unwrap();
     assert!(admin.end_session(session.parse().unwrap()).await.unwrap());
     assert_eq!(soon("to be lost", leader.ended()).await, Loss::SessionExpired);
-    assert!(win(&client, "e").await.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(win(&client, "e").await.token() > leader.token(), "tokens out of order");
     assert_ne!(client.session_id().unwrap(), session);
 }
 

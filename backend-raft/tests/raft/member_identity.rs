@@ -102,27 +102,22 @@ async fn invalid_membership_changes_are_refused_with_advice() {
     let error = soon("refused", admin.add_member(6, &taken, None)).await.unwrap_err();
     assert!(error.to_string().contains("the address of node 1:"), "{error}");
 
-    // Only one membership change may run at a time. Pause the learner to keep this change in progress.
+    // Only one membership change may run at a time. Pause the new node to keep this change in progress.
     let address = cluster.join(7, "join=wait");
     wait_until_serving(&address).await;
+    cluster.pause(7);
     let adding = tokio::spawn({
-        let (admin, address) = (admin.clone(), address.clone());
+        let admin = admin.clone();
         async move { admin.add_member(7, &address, None).await }
     });
-    cluster.logs_somewhere("added a learner").await;
-    cluster.pause(7);
+    cluster.logs_somewhere("membership change requested change=Add { node: 7,").await;
     let leader = cluster.raft_leader();
     let follower = (1..=3).find(|id| *id != leader).unwrap();
     let known = cluster.members[follower as usize - 1].clone();
-    // The follower is a member already, so this request changes nothing if it is not refused.
-    let refused = soon("an answer", admin.add_member(follower, &known, None)).await;
-    if let Err(error) = refused {
-        assert_error(&error, ErrorKind::Unavailable, "change is in progress (node 7 is being added)");
-        cluster.resume(7);
-    }
-    // If the learner had caught up before the pause, the change did not wait for it.
-    soon("added", adding).await.unwrap().unwrap();
+    let error = soon("refused", admin.add_member(follower, &known, None)).await.unwrap_err();
+    assert_error(&error, ErrorKind::Unavailable, "change is in progress (node 7 is being added)");
     cluster.resume(7);
+    soon("added", adding).await.unwrap().unwrap();
     soon("removed", admin.remove_member(7, false)).await.unwrap();
     cluster.ended(7);
 

@@ -9,6 +9,7 @@ use crate::common::{
     win_at_once,
 };
 
+use election_conformance::assert_safe;
 use election_core::{Coordinator, ErrorKind, LeaderEvent};
 use election_raft::Raft;
 use election_raft::{Config, Role};
@@ -150,7 +151,7 @@ async fn all_members_are_replaced_one_by_one_and_a_client_with_the_first_list_fo
     [4, 5, 6].into_iter().for_each(|id| cluster.start_node(id));
     [4, 5, 6].into_iter().for_each(|id| assert!([4, 5, 6].contains(&cluster.node(id).ready())));
     let again = win(&client, "again");
-    assert!(again.await.token() > leadership.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(again.await.token() > leadership.token(), "tokens out of order");
 
     // The three removed initial members still have their data, and would form a quorum of the membership that
     // they remember.
@@ -221,7 +222,7 @@ async fn five_members_survive_the_loss_of_two() {
     cluster.kill(leader);
     cluster.kill(other);
     let again = win(&client, "again");
-    assert!(again.await.token() > leadership.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(again.await.token() > leadership.token(), "tokens out of order");
     leadership.check().unwrap();
     // Remove the two dead members.
     let up = cluster.running();
@@ -244,7 +245,7 @@ async fn a_process_whose_member_was_removed_continues_as_a_client() {
     assert!(error.to_string().contains("was removed from the group"), "{error}");
     let token = leadership.check().unwrap();
     soon("resigned", leadership.resign()).await.unwrap();
-    assert!(win_at_once(&process, "e", "c").await.token() > token, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(win_at_once(&process, "e", "c").await.token() > token, "tokens out of order");
     soon("closed", process.close()).await.unwrap();
 }
 
@@ -303,7 +304,7 @@ async fn a_group_formed_again_needs_a_higher_epoch_and_issues_higher_tokens() {
     cluster.form();
     // The first campaigns may still fail with the earlier error.
     let again = eventually("a leader", async || elector.campaign(candidate("again")).await.ok());
-    assert!(again.await.token() > led.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(again.await.token() > led.token(), "tokens out of order");
 }
 
 /// Two of the three members lose their disks and are restarted repeatedly. Only the third member knows which
@@ -329,7 +330,7 @@ async fn members_that_lost_their_disks_form_no_second_group() {
     // Long enough for many Raft elections.
     tokio::time::sleep(Duration::from_secs(4)).await;
     for id in [1, 2] {
-        assert!(!is_raft_leader(&cluster.log_path(id)), "SAFETY BROKEN: node {id} leads a second group");
+        assert_safe!(!is_raft_leader(&cluster.log_path(id)), "node {id} leads a second group");
     }
     cluster.resume(3);
     refused(&mut cluster);

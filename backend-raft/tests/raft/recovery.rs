@@ -7,6 +7,7 @@ use crate::common::{
     Cluster, TTL, WithTtl, candidate, config_of, copy_data, elect, eventually, next_leader, soon, win,
 };
 
+use election_conformance::assert_safe;
 use election_core::clock::Instant;
 use election_core::{Checkpoint, Coordinator};
 use testkit::proxy::Direction;
@@ -65,7 +66,7 @@ async fn after_a_crash_of_everything_the_state_is_recovered_from_disk() {
     assert_eq!(next_leader(&mut events).await.token, token);
     drop(leadership);
     let next = win(&other, "e").await;
-    assert!(next.token() > token, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(next.token() > token, "tokens out of order");
 }
 
 /// Follows "Backup and restore" in the README.
@@ -113,7 +114,7 @@ async fn a_restored_group_keeps_its_checkpoints_and_issues_higher_tokens() {
     // The backup contains the first leader's session, which has to expire before this campaign can win.
     let client = cluster.client(TTL).await;
     let next = win(&client, "e").await;
-    assert!(next.token() > highest, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(next.token() > highest, "tokens out of order");
     assert_eq!(next.token().get() >> 44, 1, "the README reads the epoch from these bits");
     let loaded = next.load_checkpoint().await.unwrap();
     assert_eq!(loaded.with_epoch_age(Duration::ZERO), backed_up.stale_if(true));
@@ -184,7 +185,7 @@ async fn snapshots_keep_the_disk_bounded_and_bring_a_late_node_up() {
     let other = (1..=3).find(|id| *id != cluster.raft_leader() && *id != late).unwrap();
     cluster.kill(other);
     let next = win(&client, "next").await;
-    assert!(next.token() > held.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(next.token() > held.token(), "tokens out of order");
     held.check().unwrap();
     assert!(cluster.data(late).join("snapshot").exists());
 }
@@ -260,7 +261,7 @@ async fn a_raft_leader_without_a_quorum_renews_nobody() {
     })
     .await;
     // The deadline never moved after the pause.
-    assert!(until <= paused + ttl, "SAFETY BROKEN: renewed without a quorum");
+    assert_safe!(until <= paused + ttl, "renewed without a quorum");
     (1..=3).filter(|id| *id != raft_leader).for_each(|id| cluster.resume(id));
     win(&client, "alone").await.check().unwrap();
 }

@@ -5,6 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
 use async_trait::async_trait;
+use election_conformance::assert_safe;
 use object_store::CredentialProvider;
 use object_store::aws::AwsCredential;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, copy, sink};
@@ -45,10 +46,7 @@ async fn a_gateways_page_is_neither_an_absent_cell_nor_a_confirmed_write() {
         assert_eq!(store.get("k").await.unwrap_err().to_string(), error.to_string());
         assert!(store.list().await.is_err() && store.delete("k").await.is_err(), "{status}");
         for expected in [None, Some(&Version::new("v").with_detail("v"))] {
-            assert!(
-                !matches!(store.swap("k", expected, vec![1]).await, Ok(Some(_))),
-                "SAFETY BROKEN: {status}"
-            );
+            assert_safe!(!matches!(store.swap("k", expected, vec![1]).await, Ok(Some(_))), "{status}");
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
+use election_conformance::assert_safe;
 use election_core::backend::Mutex;
 use election_core::{Candidate, Coordinator, Leadership, LeadershipHandle, Result};
 use rand::rngs::SmallRng;
@@ -90,18 +91,15 @@ async fn campaigns(coordinator: &Coordinator, random: &mut SmallRng, history: &M
 async fn lead(leadership: Leadership, history: &Mutex<History>) -> Result<()> {
     let token = leadership.check()?;
     if let Some(last) = history.lock().leaders.last() {
-        assert!(last.check().is_err(), "SAFETY BROKEN: {leadership:?} beside {last:?}");
-        assert!(last.token() < token, "SAFETY BROKEN: {leadership:?} after {last:?}");
+        assert_safe!(last.check().is_err(), "{leadership:?} beside {last:?}");
+        assert_safe!(last.token() < token, "{leadership:?} after {last:?}");
     }
     history.lock().leaders.push(leadership.handle());
     loop {
         let confirmed = history.lock().confirmed;
         let loaded = leadership.load_checkpoint().await?;
         let number = str::from_utf8(&loaded.value).unwrap().parse().unwrap_or(0);
-        assert!(
-            number >= confirmed || loaded.may_be_stale,
-            "SAFETY BROKEN: {loaded:?} after save {confirmed}"
-        );
+        assert_safe!(number >= confirmed || loaded.may_be_stale, "{loaded:?} after save {confirmed}");
         history.lock().saves += 1;
         let number = history.lock().saves;
         leadership.save_checkpoint(number.to_string()).await?;

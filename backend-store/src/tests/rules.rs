@@ -3,6 +3,7 @@
 use std::sync::mpsc;
 use std::time::Duration;
 
+use election_conformance::assert_safe;
 use election_core::{Candidate, Coordinator, ErrorKind, Leadership, MAX_VALUE_BYTES, Result};
 use futures::StreamExt;
 use tokio::task::JoinHandle;
@@ -26,7 +27,7 @@ async fn wins(campaign: JoinHandle<Result<Leadership>>) -> Leadership {
 
 #[track_caller]
 fn assert_follows(next: &Leadership, old: &Leadership) {
-    assert!(old.check().is_err() && next.token() > old.token(), "SAFETY BROKEN: {next:?} beside {old:?}");
+    assert_safe!(old.check().is_err() && next.token() > old.token(), "{next:?} beside {old:?}");
 }
 
 /// Partitions a leader from the store right after a renewal, when its deadline is furthest away.
@@ -80,7 +81,7 @@ async fn a_session_that_the_last_listing_lacks_has_not_ended() {
     let (early, late) = two_processes().await;
     let leader = wins(late.campaign("e")).await;
     let won = timeout(TTL, early.campaign("e")).await;
-    assert!(won.is_err(), "SAFETY BROKEN: {won:?} beside {leader:?}");
+    assert_safe!(won.is_err(), "{won:?} beside {leader:?}");
 }
 
 #[tokio::test(start_paused = true)]
@@ -404,7 +405,7 @@ async fn an_observer_waits_for_the_candidates_max_ttl() {
     let waiting = candidate.campaign("e");
     sleep(TTL / 2).await;
     shorter.coordinator.candidates("e").await.unwrap();
-    assert!(began.elapsed() > TTL * 2, "SAFETY BROKEN: opened after {:?}", began.elapsed());
+    assert_safe!(began.elapsed() > TTL * 2, "opened after {:?}", began.elapsed());
     let _leader = wins(waiting).await;
     let longer = start(TTL * 3).await;
     timeout(MOMENT, longer.coordinator.candidates("e")).await.unwrap().unwrap();

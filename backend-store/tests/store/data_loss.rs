@@ -2,7 +2,7 @@
 //! notice the loss.
 
 use anyhow::Result;
-use election_conformance::assert_not_expired;
+use election_conformance::{assert_not_expired, assert_safe};
 use testkit::proxy::Proxy;
 use testkit::redis::{Redis, RedisOptions};
 use testkit::store::Cells;
@@ -42,10 +42,10 @@ async fn survives(
     assert_not_expired(&old);
     old.check()?;
     let new = lead(&rival).await?;
-    assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
-    assert!(new.token() > old.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(old.check().is_err(), "two leaders");
+    assert_safe!(new.token() > old.token(), "tokens out of order");
     let checkpoint = new.load_checkpoint().await?;
-    assert!(checkpoint.may_be_stale, "SAFETY BROKEN: a lost save is not reported: {checkpoint:?}");
+    assert_safe!(checkpoint.may_be_stale, "a lost save is not reported: {checkpoint:?}");
     assert_eq!(checkpoint.value, left);
     new.save_checkpoint("new").await?;
     assert!(!new.load_checkpoint().await?.may_be_stale);

@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::Result;
-use election_conformance::assert_not_expired;
+use election_conformance::{assert_not_expired, assert_safe};
 use election_core::Candidate;
 use election_core::backend::random;
 use election_store::redis::Config;
@@ -91,17 +91,17 @@ async fn fails_over(options: RedisOptions, failover: Failover) -> Result<()> {
         old_address.redirect(&replica.authority()).await?;
     }
     let new = lead(&rival).await?;
-    assert!(old.check().is_err(), "SAFETY BROKEN: two leaders");
-    assert!(new.token() > old.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(old.check().is_err(), "two leaders");
+    assert_safe!(new.token() > old.token(), "tokens out of order");
     let checkpoint = new.load_checkpoint().await?;
-    assert!(checkpoint.may_be_stale, "SAFETY BROKEN: a lost save is not reported: {checkpoint:?}");
+    assert_safe!(checkpoint.may_be_stale, "a lost save is not reported: {checkpoint:?}");
     assert_eq!(checkpoint.value, "early");
 
     // The old leader's process must find the new primary, and must not be elected by the old one before that.
     let elector = process.elector(ELECTION)?;
     if let Failover::Partition = failover {
         let campaign = elector.campaign(Candidate::default()).await;
-        assert!(campaign.is_err_and(|error| error.is_retryable()), "SAFETY BROKEN: the old primary elects");
+        assert_safe!(campaign.is_err_and(|error| error.is_retryable()), "the old primary elects");
     }
     old_address.redirect(&replica.authority()).await?;
     new.save_checkpoint("new").await?;

@@ -3,6 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use election_conformance::assert_safe;
 use election_core::{Candidate, Coordinator, ErrorKind, Leadership};
 use testkit::redis::{Redis, RedisOptions};
 use testkit::service::slowed;
@@ -125,7 +126,7 @@ pub(crate) async fn hands_over(url: &str, bound: Duration) -> Result<bool> {
     let has_led = tokio::select! {
         next = lead(&second) => {
             let next = next?;
-            assert!(old.check().is_err() && next.token() > old.token(), "SAFETY BROKEN: {next:?} beside {old:?}");
+            assert_safe!(old.check().is_err() && next.token() > old.token(), "{next:?} beside {old:?}");
             true
         }
         late = resign => late?,

@@ -6,6 +6,7 @@ use std::time::Duration;
 use crate::common::{
     campaign, candidate, connect, elector, eventually, open, proxied, records, single, spawn_campaign, within,
 };
+use election_conformance::assert_safe;
 use election_core::{Elector, ErrorKind};
 use testkit::proxy::{Direction, Proxy};
 
@@ -155,7 +156,7 @@ async fn a_resign_that_cannot_be_confirmed_ends_within_the_timeout() {
     tokio::pin!(resigning);
     // The leadership ends as soon as `resign` is called, without waiting for the server's confirmation.
     assert!(futures::poll!(&mut resigning).is_pending());
-    assert!(handle.check().is_err(), "SAFETY BROKEN: the check of an ended leadership succeeds");
+    assert_safe!(handle.check().is_err(), "the check of an ended leadership succeeds");
     let error = within("the resignation", resigning).await.unwrap_err();
     assert!(matches!(error.kind(), ErrorKind::Timeout | ErrorKind::Unavailable), "{error}");
     assert!(began.elapsed() < Duration::from_secs(7), "TIMING: {:?}", began.elapsed());

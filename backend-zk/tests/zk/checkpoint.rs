@@ -4,6 +4,7 @@
 use crate::common::{
     ROOT, assert_error, campaign, elector, eventually, open, proxied, records, single, successor, within,
 };
+use election_conformance::assert_safe;
 use election_core::{Checkpoint, Coordinator, ErrorKind};
 use election_zk::Config;
 use testkit::proxy::Direction;
@@ -35,7 +36,7 @@ async fn the_servers_refuse_a_save_before_the_leader_knows_that_it_is_deposed() 
     };
     let before = transactions().await;
     tokio::select! {
-        saved = leader.save_checkpoint("deposed") => assert!(saved.is_err(), "SAFETY BROKEN: a deposed leader has saved"),
+        saved = leader.save_checkpoint("deposed") => assert_safe!(saved.is_err(), "a deposed leader has saved"),
         () = eventually("the save", async || transactions().await != before) => {}
     }
     let found = stored(&admin, &format!("{CHECKPOINTS}/e")).await;

@@ -7,6 +7,7 @@ use crate::common::{
     ROOT, assert_error, campaign, candidate, connect, elector, expire, next, open, records, single,
     start_with, successor, try_open, within,
 };
+use election_conformance::assert_safe;
 use election_core::{Coordinator, ErrorKind, LeaderEvent, Loss};
 use election_zk::Config;
 use testkit::zk::ZkOptions;
@@ -197,7 +198,7 @@ async fn campaigns_and_observers_outlive_an_outage() {
         }
     })
     .await;
-    assert!(second.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(second.token() > leader.token(), "tokens out of order");
     within("the observer", async {
         while crate::common::next_leader(&mut events).await.token != second.token() {}
     })
@@ -280,7 +281,7 @@ async fn clients_that_the_caller_opens_are_replaced_after_an_expiry() {
         }
     })
     .await;
-    assert!(second.token() > first.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(second.token() > first.token(), "tokens out of order");
 }
 
 /// Servers grant a session timeout of at most 20 ticks. The granted timeout, minus the margin, must still

@@ -2,6 +2,7 @@
 //! recipes, and the log messages about the queue.
 
 use crate::common::{ROOT, campaign, connect, elector, next_leader, records, single, successor};
+use election_conformance::assert_safe;
 use testkit::log;
 use testkit::zk::ZkAdmin;
 use zookeeper_client::{Acls, CreateMode};
@@ -32,7 +33,7 @@ async fn a_candidate_waits_behind_another_recipe_and_logs_it() {
     records(&admin, "kazoo", 3).await;
     log::line(&["WARN", "/election/kazoo", "another ZooKeeper recipe"]).await.unwrap();
     log::line(&["waiting for the candidate ahead", "/election/kazoo", "__lock__"]).await.unwrap();
-    assert!(!waiting.is_finished(), "SAFETY BROKEN: two leaders");
+    assert_safe!(!waiting.is_finished(), "two leaders");
     assert!(next_leader(&mut elector.observe()).await.id.contains("__lock__"));
     assert!(admin.delete(&kazoo).await.unwrap());
     let leader = crate::common::within("its turn", waiting).await.unwrap();

@@ -6,7 +6,7 @@ use crate::common::{
     ROOT, TIMEOUT, campaign, connect, elector, expire, next, proxied, records, single, spawn_campaign,
     start_with, successor, within,
 };
-use election_conformance::assert_lost;
+use election_conformance::{assert_lost, assert_safe};
 use election_core::{ErrorKind, LeaderEvent, Loss};
 use testkit::zk::ZkOptions;
 
@@ -26,7 +26,7 @@ async fn a_leader_whose_record_is_deleted_is_deposed_at_once() {
     assert_eq!(within("the loss", first.ended()).await, Loss::Deposed);
     assert_lost(first.check(), Loss::Deposed);
     let second = within("the successor", waiting).await.unwrap();
-    assert!(second.token() > first.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(second.token() > first.token(), "tokens out of order");
     assert!(admin.delete(&queue[1].key).await.unwrap());
     assert_eq!(within("the loss", second.ended()).await, Loss::Deposed);
     // Only the watches can detect the deletions this quickly, because renewals are 10 s apart.
@@ -104,9 +104,9 @@ async fn a_leader_whose_session_expires_loses_before_the_next_one_leads() {
             tokio::time::sleep(Duration::from_millis(1)).await;
         };
         // The successor has won, so the old leadership must already be invalid.
-        assert!(leader.check().is_err(), "SAFETY BROKEN: two leaders");
+        assert_safe!(leader.check().is_err(), "two leaders");
         assert_lost(leader.check(), Loss::Unproven);
-        assert!(token > leader.token(), "SAFETY BROKEN: tokens out of order");
+        assert_safe!(token > leader.token(), "tokens out of order");
         proxy.heal().await.unwrap();
         drop((leader, successor));
     }
@@ -127,7 +127,7 @@ async fn an_election_keeps_its_znode_until_an_administrator_deletes_it() {
 
     let coordinator = connect(&zk.authority(), 20_000).await;
     let leader = campaign(&elector(&coordinator, "retired"), "a").await;
-    assert!(leader.token() > token, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(leader.token() > token, "tokens out of order");
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
@@ -141,7 +141,7 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
     let mut token = None;
     for round in 0..3 {
         let leader = campaign(&elector, "a").await;
-        assert!(Some(leader.token()) > token, "SAFETY BROKEN: tokens out of order");
+        assert_safe!(Some(leader.token()) > token, "tokens out of order");
         token = Some(leader.token());
         let seen = crate::common::next_leader(&mut events).await;
         assert_eq!(Some(seen.token), token);
@@ -158,7 +158,7 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
             // The records are deleted one by one: the waiter may have led in between.
             Ok(brief) => {
                 assert_eq!(within("the waiter's loss", brief.ended()).await, Loss::Deposed);
-                assert!(Some(brief.token()) > token, "SAFETY BROKEN: tokens out of order");
+                assert_safe!(Some(brief.token()) > token, "tokens out of order");
                 token = Some(brief.token());
             }
         }
@@ -166,7 +166,7 @@ async fn tokens_grow_when_the_election_is_removed_and_created_again() {
     }
     // Deleting the root also deleted the heartbeat znode. Renewals recreate it.
     let leader = campaign(&elector, "a").await;
-    assert!(Some(leader.token()) > token, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(Some(leader.token()) > token, "tokens out of order");
     tokio::time::timeout(Duration::from_secs(9), leader.ended()).await.expect_err("it leads on");
 }
 

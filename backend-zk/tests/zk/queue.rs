@@ -6,6 +6,7 @@ use crate::common::{
     ROOT, campaign, connect, elector, eventually, next_leader, records, single, spawn_campaign, successor,
     within,
 };
+use election_conformance::assert_safe;
 use election_core::{Coordinator, ErrorKind, Leadership, Loss};
 use testkit::proxy::{Direction, Proxy};
 use testkit::zk::{Zk, ZkAdmin};
@@ -46,7 +47,7 @@ async fn a_rival_in_a_recreated_election_is_not_overlooked() {
         let queue = records(&admin, "anew", 2).await;
         assert!(queue[1].key.ends_with(&format!("-{cycles:010}")), "{queue:?}");
         tokio::time::sleep(Duration::from_millis(50)).await;
-        assert!(!(waiting.is_finished() && rival.check().is_ok()), "SAFETY BROKEN: two leaders");
+        assert_safe!(!(waiting.is_finished() && rival.check().is_ok()), "two leaders");
         rival.check().unwrap();
         rival.resign().await.unwrap();
         within("its turn", waiting).await.unwrap().resign().await.unwrap();
@@ -77,7 +78,7 @@ async fn a_waiter_keeps_waiting_when_its_predecessor_withdraws() {
     impatient.abort();
     records(&admin, "midst", 2).await;
     tokio::time::sleep(Duration::from_millis(50)).await;
-    assert!(!(patient.is_finished() && leader.check().is_ok()), "SAFETY BROKEN: two leaders");
+    assert_safe!(!(patient.is_finished() && leader.check().is_ok()), "two leaders");
     leader.resign().await.unwrap();
     within("its turn", patient).await.unwrap().check().unwrap();
 }
@@ -197,7 +198,7 @@ async fn unknown_record_fields_are_ignored_and_a_newer_format_is_rejected() {
     records(&admin, "later", 2).await;
     let leader = next_leader(&mut elector.observe()).await;
     assert_eq!((leader.id.as_str(), leader.value.as_ref()), ("newer", &b"its value"[..]));
-    assert!(!waiting.is_finished(), "SAFETY BROKEN: two leaders");
+    assert_safe!(!waiting.is_finished(), "two leaders");
     admin.delete(&path("newer,zone=eu")).await.unwrap();
     within("its turn", waiting).await.unwrap().resign().await.unwrap();
 

@@ -3,7 +3,7 @@
 use std::io;
 
 use crate::common::{ROOT, campaign, connect, elector, eventually, records, single, successor, within};
-use election_conformance::assert_lost;
+use election_conformance::{assert_lost, assert_safe};
 use election_core::Loss;
 use testkit::log;
 use testkit::ports::Port;
@@ -28,7 +28,7 @@ async fn a_renewal_is_a_committed_write() {
     }
     let after = admin.client().check_stat(&heartbeat).await.unwrap().map(|stat| stat.mzxid);
     leader.check().unwrap();
-    assert!(after > before, "SAFETY BROKEN: the deadline has moved without a write");
+    assert_safe!(after > before, "the deadline has moved without a write");
 }
 
 /// Starts a relay that makes `server` behave like a server that cannot resume sessions: a client that
@@ -92,7 +92,7 @@ async fn a_leader_stops_if_a_reconnect_replaces_its_session() {
     proxy.cut().await.unwrap();
     proxy.heal().await.unwrap();
     let second = within("the successor", waiting).await.unwrap();
-    assert!(first.check().is_err(), "SAFETY BROKEN: two leaders");
+    assert_safe!(first.check().is_err(), "two leaders");
     assert_lost(first.check(), Loss::SessionExpired);
     let heartbeat = admin.client().check_stat(&format!("{ROOT}/.sessions/{session:016x}")).await.unwrap();
     assert!(heartbeat.is_some(), "TIMING: the old record blocked the election until its session expired");

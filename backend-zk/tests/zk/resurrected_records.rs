@@ -5,6 +5,7 @@
 //! behind the newer one.
 
 use crate::common::{ROOT, connect, elector, next, next_leader, proxied, single, within};
+use election_conformance::assert_safe;
 use election_core::LeaderEvent;
 
 fn path(id: &str, sequence: u32) -> String {
@@ -42,7 +43,7 @@ async fn an_observer_skips_a_leader_older_than_one_it_has_seen() {
     admin.create(&newest, b"").await.unwrap();
     let leader = next_leader(&mut events).await;
     assert_eq!(leader.id, "newest");
-    assert!(leader.token > seen.token, "SAFETY BROKEN: {leader:?} after {seen:?}");
+    assert_safe!(leader.token > seen.token, "{leader:?} after {seen:?}");
     let fresh = connect(&zk.authority(), 20_000).await;
     assert_eq!(next_leader(&mut elector(&fresh, "relapse").observe()).await.id, "older");
 }

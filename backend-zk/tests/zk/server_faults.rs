@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
 use crate::common::{campaign, connect, elector, start_with, successor, within};
-use election_conformance::assert_lost;
+use election_conformance::{assert_lost, assert_safe};
 use election_core::{Elector, LeadershipHandle, Loss};
 use testkit::need::{self, Tool};
 use testkit::ports::Port;
@@ -31,7 +31,7 @@ async fn leadership_outlives_the_death_of_the_ensembles_leader_or_is_lost_in_tim
     tokio::time::sleep(Duration::from_secs(3)).await;
     let is_replaced = waiting.is_finished();
     let kept = handle.check().is_ok();
-    assert!(!(kept && is_replaced), "SAFETY BROKEN: two leaders");
+    assert_safe!(!(kept && is_replaced), "two leaders");
     println!("kept its leadership: {kept}");
     drop(leader);
     drop(within("the successor", waiting).await.unwrap());
@@ -87,9 +87,9 @@ async fn contend(electors: [Arc<dyn Elector>; 2], won: Arc<AtomicUsize>) {
         }
         // Check `a` before and after `b`: if all three checks pass, both were valid at once.
         if let [Some(a), Some(b)] = &last {
-            assert!(
+            assert_safe!(
                 a.check().is_err() || b.check().is_err() || a.check().is_err(),
-                "SAFETY BROKEN: two leaders: {a:?} {b:?}"
+                "two leaders: {a:?} {b:?}"
             );
         }
         tokio::time::sleep(Duration::from_micros(500)).await;
@@ -220,7 +220,7 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
             last_valid.map(|at| at - cut),
             began - cut
         );
-        assert!(last_valid < Some(began), "SAFETY BROKEN: two leaders: {last_valid:?} and {began:?}");
+        assert_safe!(last_valid < Some(began), "two leaders: {last_valid:?} and {began:?}");
         // The round is meaningful only if the client's server stayed reachable.
         zk.nodes[0].expect_running().unwrap();
         let status = tokio::net::TcpStream::connect(zk.clients[0].address()).await;

@@ -9,6 +9,7 @@ use anyhow::{Context, Result, ensure};
 use bench::clock;
 use bench::driver_process::Driver;
 use bench::environment::{Environment, Setting};
+use election_conformance::assert_safe;
 use election_core::{Candidate, Coordinator, ErrorKind};
 use futures::FutureExt;
 use serde_json::Value;
@@ -82,9 +83,9 @@ impl Build {
     /// time `ended`, when the other build stopped leading, and that its token is above `last`.
     async fn leads(&mut self, other: &mut Self, ended: u64, last: &mut u64) -> Result<()> {
         let leader = self.candidate.event("leader").await?;
-        ensure!(number(&leader, "t") > ended, "SAFETY BROKEN: two leaders");
+        assert_safe!(number(&leader, "t") > ended, "two leaders");
         let token = number(&leader, "token");
-        ensure!(token > *last, "SAFETY BROKEN: the token {token} comes after {last}");
+        assert_safe!(token > *last, "the token {token} comes after {last}");
         *last = token;
         for observer in [&mut self.observer, &mut other.observer] {
             while observer.event("notice").await?["val"] != self.value {}
@@ -168,9 +169,9 @@ async fn keep_a_checkpoint(environment: &Environment, earlier: &Path) -> Result<
         }
         let elector = client.elector(SAVING)?;
         let leadership = within("a leader", TTL * 10, elector.campaign(Candidate::new("c")?)).await??;
-        ensure!(leadership.token().get() > token, "SAFETY BROKEN: the token has not grown from {token}");
+        assert_safe!(leadership.token().get() > token, "the token has not grown from {token}");
         let checkpoint = leadership.load_checkpoint().await?;
-        ensure!(checkpoint.value == SAVED, "SAFETY BROKEN: lost: {checkpoint:?}");
+        assert_safe!(checkpoint.value == SAVED, "lost: {checkpoint:?}");
         leadership.resign().await?;
     }
     Ok(())

@@ -4,6 +4,7 @@
 use std::{io::Write, os::unix::fs::OpenOptionsExt};
 
 use anyhow::{Context, Result};
+use election_conformance::assert_safe;
 use history::{
     Event, History, Op, Phase,
     checker::{self, Bounds, Law, RunMetadata},
@@ -148,9 +149,9 @@ async fn claims_of_services_never_overlap(site: Site) -> Result<()> {
             .insert(last + 1, Event { op: Op::Close, phase: Phase::Invoke, seq: before.seq + 1, ..before });
     }
     let report = checker::check(&history, &RunMetadata::new(&election, Bounds::for_ttl(site.service.ttl())));
-    assert!(
+    assert_safe!(
         !report.violations.iter().any(|found| [Law::S1, Law::S2, Law::S4].contains(&found.law)),
-        "SAFETY BROKEN: {report}"
+        "{report}"
     );
     assert!(!report.undecided.contains(&Law::S1), "not exercised: {report}");
     Ok(())

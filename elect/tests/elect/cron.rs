@@ -12,6 +12,7 @@ use election::{
     Candidate,
     schedule::{Job, Tick, WallClock},
 };
+use election_conformance::assert_safe;
 use election_core::backend::url::without;
 use rustix::process::{Pid, Signal, kill_process_group};
 use serde_json::Value;
@@ -87,9 +88,9 @@ async fn ticks_go_on_in_order_through_a_transfer_a_crash_and_ctrl_c() -> Result<
 
     let ran = lines(&site, "ran");
     let column = |n| ran.iter().filter_map(move |line| line.split(' ').nth(n));
-    assert!(
+    assert_safe!(
         column(0).is_sorted_by(|earlier, later| earlier < later),
-        "SAFETY BROKEN: a tick ran twice or out of order: {ran:?}"
+        "a tick ran twice or out of order: {ran:?}"
     );
     assert!(column(2).zip(column(2).skip(1)).all(|(earlier, later)| earlier != later), "{ran:?}");
     Ok(())

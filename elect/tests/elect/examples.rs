@@ -3,6 +3,7 @@
 use std::{fs, path::Path, process::Command};
 
 use anyhow::{Context, Result};
+use election_conformance::assert_safe;
 use rustix::process::Signal;
 use serde_json::{Value, json};
 use testkit::{
@@ -54,7 +55,7 @@ async fn the_python_worker_works_only_while_it_leads() -> Result<()> {
         before,
         "SAFETY BROKEN: the old leader worked after the new one had started"
     );
-    assert!(tokens(&before)[0] < tokens(&second.stdout())[0], "SAFETY BROKEN: tokens out of order");
+    assert_safe!(tokens(&before)[0] < tokens(&second.stdout())[0], "tokens out of order");
 
     // Without `elect run` to send it signals, the worker's own deadline check stops it.
     let expired = site.path("deadline");
@@ -265,6 +266,6 @@ async fn the_deployment_runs_its_worker_in_one_of_its_pods() -> Result<()> {
     second.prints("billing-b charges").await?;
     assert!(first.stdout().ends_with("stopped between two invoices\n"), "{}", first.stdout());
     assert_eq!(first.ended().await?.code, Some(0));
-    assert!(tokens(&first.stdout())[0] < tokens(&second.stdout())[0], "SAFETY BROKEN: tokens out of order");
+    assert_safe!(tokens(&first.stdout())[0] < tokens(&second.stdout())[0], "tokens out of order");
     Ok(())
 }

@@ -4,6 +4,7 @@ use std::{fs, time::Duration};
 
 use anyhow::Result;
 use election::clock::Instant;
+use election_conformance::assert_safe;
 use rustix::process::Signal;
 use testkit::{need::Tool, process::children, until};
 use tokio::time::sleep;
@@ -75,7 +76,7 @@ async fn by_default_a_restart_does_not_overtake_a_request_of_one_second() -> Res
     first.kill()?;
     let _restarted = service(&site, &url, "a", &CONTAINER)?;
     next_leader(&site, leader).await?;
-    assert!(Instant::now() >= last_request_lands, "SAFETY BROKEN: the restart has overtaken the request");
+    assert_safe!(Instant::now() >= last_request_lands, "the restart has overtaken the request");
     Ok(())
 }
 
@@ -116,11 +117,11 @@ async fn a_restarted_elect_container_waits_for_the_work_of_its_predecessor() -> 
         };
         // The kernel releases the lock of PID 1 before it kills the watchdog, so the watchdog must hold the
         // lock too.
-        assert!(children(child_of(first.id())?).into_iter().all(has_lock), "SAFETY BROKEN");
+        assert_safe!(children(child_of(first.id())?).into_iter().all(has_lock));
         first.kill()?;
         let _restarted = Running::start(&command)?;
         next_leader(&site, leader).await?;
-        assert!(Instant::now() >= killed + Duration::from_secs(1), "SAFETY BROKEN: {command:?}");
+        assert_safe!(Instant::now() >= killed + Duration::from_secs(1), "{command:?}");
     }
     Ok(())
 }
@@ -135,7 +136,7 @@ async fn a_restarted_elect_revoke_container_ends_the_session_after_its_linger() 
     first.kill()?;
     let _restarted = service(&site, &url(&site), "a", &container)?;
     next_leader(&site, leader).await?;
-    assert!(Instant::now() >= killed + Duration::from_secs(2), "SAFETY BROKEN: it did not wait for --linger");
+    assert_safe!(Instant::now() >= killed + Duration::from_secs(2), "it did not wait for --linger");
     Ok(())
 }
 

@@ -10,6 +10,7 @@ use std::{
 
 use anyhow::{Context, Result};
 use election::clock::Instant;
+use election_conformance::assert_safe;
 use election_core::session_file::{Contents, Owner};
 use rustix::process::Signal;
 use testkit::{
@@ -208,7 +209,7 @@ async fn it_needs_a_visible_cgroup_a_file_of_its_own_user_and_a_reachable_servic
     let (before, linger) = (Instant::now(), slowed(Duration::from_secs(1)));
     let options = format!("--linger {}ms", linger.as_millis());
     assert_says(&with_mount("cgroup2", &options).await?, 0, "the session has ended");
-    assert!(Instant::now() >= before + linger, "SAFETY BROKEN: it did not wait for --linger");
+    assert_safe!(Instant::now() >= before + linger, "it did not wait for --linger");
     assert_eq!(site.queue_length().await?, 0);
     Ok(())
 }

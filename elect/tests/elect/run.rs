@@ -4,6 +4,7 @@ use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, Result};
 use election::clock::Instant;
+use election_conformance::assert_safe;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::{
@@ -395,7 +396,7 @@ async fn linger_delays_the_successor() -> Result<()> {
     let linger = format!("{}ms", delay.as_millis());
     let first = Running::started(&shell(&site, &["--linger", &linger], "echo started")).await?;
     assert_eq!(finish(&shell(&site, &[], "true")).await?.code, Some(0));
-    assert!(Instant::now() >= before + delay, "SAFETY BROKEN: the successor did not wait for --linger");
+    assert_safe!(Instant::now() >= before + delay, "the successor did not wait for --linger");
     assert_eq!(first.ended().await?.code, Some(0));
     Ok(())
 }

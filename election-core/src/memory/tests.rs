@@ -63,9 +63,9 @@ async fn a_partitioned_leader_stops_before_its_session_expires() {
         sleep(Duration::from_millis(1)).await;
     }
     let successor = successor.await.unwrap().unwrap();
-    assert!(last_claim < successor.now(), "SAFETY BROKEN");
+    assert_safe!(last_claim < successor.now());
     assert_lost(leader.check(), Loss::Unproven);
-    assert!(successor.token() > leader.token(), "SAFETY BROKEN");
+    assert_safe!(successor.token() > leader.token());
     // The leadership lasted more than half of the TTL.
     assert!(last_claim.saturating_duration_since(severed) > TTL / 2);
 }

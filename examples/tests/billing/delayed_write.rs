@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Result, ensure};
+use anyhow::Result;
 use election::fencing::SqlFence;
+use election_conformance::assert_safe;
 use examples::process::Process;
 use testkit::proxy::{Direction, Proxy};
 use tokio_postgres::NoTls;
@@ -54,7 +55,7 @@ async fn payments_after_a_late_commit(fixture: &Fixture, arrives_when: &str) -> 
     fixture.until(NO_INVOICE_IS_OPEN).await?;
     fixture.until("NOT EXISTS (SELECT FROM pg_stat_activity WHERE application_name = 'former')").await?;
     let counts = fixture.provider.counts();
-    ensure!(counts.values().eq(&[1, 1]), "SAFETY BROKEN: {counts:?}");
+    assert_safe!(counts.values().eq(&[1, 1]), "{counts:?}");
     fixture.sql("SELECT count(*) FROM payments WHERE invoice = 1").await
 }
 

@@ -1,5 +1,6 @@
 //! Runs the demo, and checks what it prints.
 
+use election_conformance::assert_safe;
 use tokio::process::Command;
 
 fn billing(args: &[&str]) -> Command {
@@ -25,7 +26,7 @@ fn error_in(output: &str) -> &str {
 /// then either recorded during a graceful shutdown or retried with the same idempotency key.
 async fn every_invoice_is_charged_once(billing: &mut Command) {
     let (code, output) = run(billing).await;
-    assert!(!output.contains("TWICE") && !output.contains("DOES NOT MATCH"), "SAFETY BROKEN: {output}");
+    assert_safe!(!output.contains("TWICE") && !output.contains("DOES NOT MATCH"), "{output}");
     assert!(code == Some(0), "{}\nexit code {code:?} after:\n{output}", error_in(&output));
     assert!(output.contains("Every invoice was charged exactly once"), "{output}");
     assert!(output.contains("is still in progress at the provider"), "TIMING: {output}");

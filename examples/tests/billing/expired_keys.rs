@@ -4,9 +4,10 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use election::shards::ShardGroup;
 use election::{Candidate, ElectorExt, LeadershipHandle};
+use election_conformance::assert_safe;
 use examples::process::{Fault, Process};
 use examples::provider::Outcome;
 use serde_json::Value;
@@ -40,7 +41,7 @@ async fn is_reported_and_not_repeated(fixture: &Fixture, process: &Process, repo
         Ok((is_repeated() || process.log()?.contains(report)).then_some(()))
     })
     .await?;
-    ensure!(!is_repeated(), "SAFETY BROKEN: charged twice: {:?}", fixture.provider.counts());
+    assert_safe!(!is_repeated(), "charged twice: {:?}", fixture.provider.counts());
     Ok(())
 }
 

@@ -2,8 +2,9 @@
 
 use std::time::Duration;
 
-use anyhow::{Context, Result, ensure};
+use anyhow::{Context, Result};
 use election::Coordinator;
+use election_conformance::assert_safe;
 use examples::process::Process;
 use examples::provider::{Options, Provider, Request};
 use tempfile::TempDir;
@@ -89,11 +90,11 @@ impl Fixture {
     pub(crate) async fn audit_invoices(&self) -> Result<()> {
         self.until(NO_INVOICE_IS_OPEN).await?;
         let counts = self.provider.counts();
-        ensure!(counts.values().all(|count| *count == 1), "SAFETY BROKEN: charged twice: {counts:?}");
+        assert_safe!(counts.values().all(|count| *count == 1), "charged twice: {counts:?}");
         let totals =
             "SELECT (SELECT count(*) FROM invoices), count(*), count(DISTINCT invoice) FROM payments";
         let totals = self.sql(totals).await?;
-        ensure!(totals == format!("{0}|{0}|{0}", counts.len()), "SAFETY BROKEN: {totals}, but {counts:?}");
+        assert_safe!(totals == format!("{0}|{0}|{0}", counts.len()), "{totals}, but {counts:?}");
         Ok(())
     }
 
@@ -110,9 +111,9 @@ impl Fixture {
         })
         .await?;
         let counts = self.provider.counts();
-        ensure!(counts.values().all(|count| *count == 1), "SAFETY BROKEN: sent twice: {counts:?}");
+        assert_safe!(counts.values().all(|count| *count == 1), "sent twice: {counts:?}");
         for id in self.sql("SELECT id FROM receipts WHERE status = 'sent'").await?.lines() {
-            ensure!(counts.contains_key(&format!("receipt-{id}")), "SAFETY BROKEN: {id} was not sent");
+            assert_safe!(counts.contains_key(&format!("receipt-{id}")), "{id} was not sent");
         }
         Ok(unknown.lines().map(|id| format!("receipt-{id}")).collect())
     }

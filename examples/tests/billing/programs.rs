@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use axum::{Router, response::Redirect, routing::post};
+use election_conformance::assert_safe;
 use examples::process::{Fault, Process};
 use examples::provider::CARD_LIMIT;
 use testkit::ports::Port;
@@ -176,6 +177,6 @@ async fn the_billing_job_charges_every_customer_once_per_tick() -> Result<()> {
     ensure!(sizes == "15", "customers were skipped: {sizes}");
     let keys = fixture.sql(&format!("SELECT 'fee-' || period || '-' || customer {finished}")).await?;
     let counts = fixture.provider.counts();
-    ensure!(keys.lines().all(|key| counts.get(key) == Some(&1)), "SAFETY BROKEN: {counts:?}");
+    assert_safe!(keys.lines().all(|key| counts.get(key) == Some(&1)), "{counts:?}");
     Ok(())
 }

@@ -5,6 +5,7 @@ mod fence;
 
 use anyhow::{Context, Result};
 use election::FencingToken;
+use election_conformance::assert_safe;
 use k8s_openapi::api::apps::v1::Deployment;
 use k8s_openapi::api::core::v1::{ConfigMap, Pod, Service};
 use kube::api::{ListParams, ObjectMeta};
@@ -145,9 +146,9 @@ async fn a_former_leader_cannot_write(admin: &Access, mut stale: ConfigMap) -> R
     assert!(fence(&mut stale, former) && fence(&mut map, successor));
     let mut fresh = replace(&map).await?;
     assert!(matches!(replace(&stale).await, Err(kube::Error::Api(status)) if status.code == 409));
-    assert!(
+    assert_safe!(
         !fence(&mut fresh, former) && fence(&mut fresh, successor),
-        "SAFETY BROKEN: the fence admits the wrong leader"
+        "the fence admits the wrong leader"
     );
     Ok(())
 }

@@ -9,7 +9,7 @@ use super::helpers::{
     Campaign, HANG_TIMEOUT, candidate, elector, eventually, lead, name, on_temporary_runtime, records,
     renewed, setup, within,
 };
-use crate::assert_lost;
+use crate::{assert_lost, assert_safe};
 
 /// A sole candidate is elected, and its leadership has the right election, candidate and deadline.
 pub async fn a_sole_candidate_is_elected(fixture: &dyn Fixture) {
@@ -53,7 +53,7 @@ pub async fn a_second_candidate_waits_until_the_first_resigns(fixture: &dyn Fixt
     let successor = waiting.wins(fixture.prompt()).await;
     assert_lost(handle.check(), Loss::Resigned);
     successor.check().expect("it leads");
-    assert!(successor.token() > token, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(successor.token() > token, "tokens out of order");
     records(fixture, &election, 1, fixture.prompt()).await;
 }
 
@@ -74,7 +74,7 @@ pub async fn candidates_lead_in_the_order_of_arrival(fixture: &dyn Fixture) {
         let (place, next) = queue.pop_front().expect("the queue is never empty");
         let leader = next.wins(HANG_TIMEOUT).await;
         assert_eq!(place, turn % CANDIDATES + 1, "elected out of turn");
-        assert!(Some(leader.token()) > last, "SAFETY BROKEN: {} after {last:?}", leader.token());
+        assert_safe!(Some(leader.token()) > last, "{} after {last:?}", leader.token());
         last = Some(leader.token());
         for (_, waiting) in queue.iter_mut().filter(|(_, waiting)| waiting.is_finished()) {
             waiting.keeps_waiting(&leader).await;
@@ -106,11 +106,7 @@ pub async fn one_process_may_run_many_campaigns(fixture: &dyn Fixture) {
         let token = leader.token();
         leader.resign().await.expect("confirmed");
         leader = next.wins(fixture.prompt()).await;
-        assert!(
-            leader.token() > token,
-            "SAFETY BROKEN: {} after {token}, the {at}-th handover",
-            leader.token()
-        );
+        assert_safe!(leader.token() > token, "{} after {token}, the {at}-th handover", leader.token());
     }
     leader.resign().await.expect("confirmed");
     records(fixture, &election, 0, fixture.prompt()).await;
@@ -127,7 +123,7 @@ pub async fn one_of_two_attempts_with_the_same_id_wins(fixture: &dyn Fixture) {
         let attempts = join_all([&one, &other].map(|elector| elector.try_campaign(candidate("same"))));
         let attempts = within(HANG_TIMEOUT, "two attempts", attempts).await;
         let mut won: Vec<_> = attempts.into_iter().filter_map(|attempt| attempt.expect("no fault")).collect();
-        assert!(won.len() < 2 || won.iter().any(|it| it.check().is_err()), "SAFETY BROKEN: {won:?}");
+        assert_safe!(won.len() < 2 || won.iter().any(|it| it.check().is_err()), "{won:?}");
         assert_eq!(won.len(), 1, "{won:?}");
         records(fixture, &election, 1, fixture.prompt()).await;
         won.remove(0).resign().await.expect("confirmed");

@@ -17,6 +17,7 @@ use tokio::time::{Instant, sleep, timeout};
 
 use super::fixture::{Fixture, Process};
 use super::stalls::assert_not_expired;
+use crate::assert_safe;
 
 /// The timeout for operations without a specified time bound. Only a hang should exceed this timeout.
 pub(super) const HANG_TIMEOUT: Duration = Duration::from_secs(30);
@@ -342,10 +343,7 @@ impl LastClaim {
     /// Waits until the leadership ends, and returns a time just before its last successful check.
     pub(super) async fn at(self, bound: Duration) -> Instant {
         let Ok(last) = timeout(bound, self.0).await else {
-            assert!(
-                self.1.check().is_err(),
-                "SAFETY BROKEN: the leader's check still succeeds after {bound:?}"
-            );
+            assert_safe!(self.1.check().is_err(), "the leader's check still succeeds after {bound:?}");
             panic!("timed out after {bound:?} waiting for the thread that checks a leadership");
         };
         last.expect("the thread sends its result")
@@ -364,9 +362,9 @@ pub(super) fn first_claim(successor: &Leadership) -> Instant {
 pub(super) fn assert_no_overlap(last: Instant, first: Instant) {
     let overlap = last.saturating_duration_since(first);
     // `cargo xtask test` never retries a failure with this marker.
-    assert!(
+    assert_safe!(
         overlap.is_zero(),
-        "SAFETY BROKEN: the old leader's check still succeeded {overlap:?} after the successor's"
+        "the old leader's check still succeeded {overlap:?} after the successor's"
     );
 }
 

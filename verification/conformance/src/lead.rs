@@ -12,6 +12,7 @@ use super::helpers::{
     Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, QUIET, candidate, cycle, drop_at_poll, elector,
     eventually, records, setup,
 };
+use crate::assert_safe;
 
 /// Records the start and the drop of the work.
 #[derive(Clone, Default)]
@@ -36,10 +37,7 @@ impl WorkProbe {
         let seen = self.0.lock().unwrap_or_else(PoisonError::into_inner).clone();
         if let Some(WorkState { leadership, led }) = seen {
             assert_eq!(led, Some(true), "dropped after {polls} polls: the work outlived the leadership");
-            assert!(
-                leadership.check().is_err(),
-                "SAFETY BROKEN: dropped after {polls} polls: the claim outlived lead"
-            );
+            assert_safe!(leadership.check().is_err(), "dropped after {polls} polls: the claim outlived lead");
         }
     }
 }
@@ -112,9 +110,9 @@ pub async fn lead_drops_the_work_on_loss_and_leaves_nothing(fixture: &dyn Fixtur
         let deposed = || async { leadership.check().is_err() };
         eventually(fixture.prompt(), "the loss of a deleted record", deposed).await;
         let outcome = drop_at_poll(&mut leading, polls, HANG_TIMEOUT).await;
-        assert!(
+        assert_safe!(
             stopped.try_recv() == Err(oneshot::error::TryRecvError::Closed),
-            "SAFETY BROKEN: the work outlived the leadership"
+            "the work outlived the leadership"
         );
         drop(leading);
         records(fixture, &election, 0, fixture.prompt()).await;

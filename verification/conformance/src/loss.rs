@@ -14,7 +14,7 @@ use super::helpers::{
     Campaign, HANG_TIMEOUT, LastClaim, candidate, elector, expires, lead, lead_retrying, records, renewed,
     setup, within,
 };
-use crate::assert_lost;
+use crate::{assert_lost, assert_safe};
 
 /// `ended()` completes when the session expires, returns immediately when called later, and the loss is final.
 pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn Fixture) {
@@ -35,7 +35,7 @@ pub async fn an_expired_session_ends_its_leaderships_permanently(fixture: &dyn F
     assert_eq!(late, loss, "the first reason is kept");
     // A new session and a new leadership of the same process do not revive the old one.
     let again = lead_retrying(&*process, &election).await;
-    assert!(again.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(again.token() > leader.token(), "tokens out of order");
     assert_eq!(leader.check(), Err(loss), "SAFETY BROKEN: the check of an ended leadership succeeds");
     assert_lost(leader.valid_until(), loss);
 }
@@ -52,10 +52,10 @@ pub async fn a_partitioned_leader_stops_at_its_deadline(fixture: &dyn Fixture) {
     let loss = expires(fixture.ttl() * 2, &leader).await;
     assert_lost(leader.check(), loss);
     let lasted = claim.at(HANG_TIMEOUT).await.saturating_duration_since(severed);
-    assert!(lasted < fixture.ttl(), "SAFETY BROKEN: it claimed for {lasted:?} after the partition began");
+    assert_safe!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the partition began");
     process.heal().await;
     let again = lead_retrying(&*process, &election).await;
-    assert!(again.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(again.token() > leader.token(), "tokens out of order");
     assert_eq!(leader.check(), Err(loss), "SAFETY BROKEN: the check of an ended leadership succeeds");
 }
 
@@ -70,7 +70,7 @@ pub async fn a_deleted_record_deposes_its_leader(fixture: &dyn Fixture) {
     assert_eq!(loss, Loss::Deposed);
     assert_lost(leader.check(), Loss::Deposed);
     let successor = waiting.wins(fixture.prompt()).await;
-    assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(successor.token() > leader.token(), "tokens out of order");
     // The session and its other leaderships are unaffected.
     elsewhere.check().expect("it leads");
     drop(leader);
@@ -92,12 +92,9 @@ pub async fn a_deposed_leader_in_a_partition_stops_at_its_deadline(fixture: &dyn
     let severed = Instant::now();
     fixture.delete_record(&election, leader.token()).await;
     let lasted = claim.at(fixture.ttl() * 2).await.saturating_duration_since(severed);
-    assert!(lasted < fixture.ttl(), "SAFETY BROKEN: it claimed for {lasted:?} after the partition began");
+    assert_safe!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the partition began");
     process.heal().await;
-    assert!(
-        lead_retrying(&*process, &election).await.token() > leader.token(),
-        "SAFETY BROKEN: tokens out of order"
-    );
+    assert_safe!(lead_retrying(&*process, &election).await.token() > leader.token(), "tokens out of order");
 }
 
 /// When the watchdog fires, the leadership ends and the next candidate leads, although the session is alive and nothing
@@ -114,12 +111,9 @@ pub async fn a_leader_whose_work_hangs_is_replaced(fixture: &dyn Fixture) {
     let claim = LastClaim::watch(leader.handle());
     let successor = waiting.wins(timeout + fixture.prompt()).await;
     let claimed = Instant::now();
-    assert!(
-        claim.at(HANG_TIMEOUT).await < claimed,
-        "SAFETY BROKEN: its claim overlapped with its successor's"
-    );
+    assert_safe!(claim.at(HANG_TIMEOUT).await < claimed, "its claim overlapped with its successor's");
     assert_lost(leader.check(), Loss::Stalled);
-    assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(successor.token() > leader.token(), "tokens out of order");
     // The session and its other leaderships are unaffected.
     elsewhere.check().expect("it leads");
     leader.restart_watchdog(timeout);
@@ -154,10 +148,7 @@ pub async fn the_margin_holds_when_the_library_gives_up_a_leadership(fixture: &d
             Instant::now().saturating_duration_since(checked)
         };
         let ((), gap) = tokio::join!(give_up, successor);
-        assert!(
-            gap >= margin,
-            "SAFETY BROKEN: {how}, and replaced {gap:?} after a check, with a margin of {margin:?}"
-        );
+        assert_safe!(gap >= margin, "{how}, and replaced {gap:?} after a check, with a margin of {margin:?}");
     }
 }
 
@@ -211,7 +202,7 @@ pub async fn a_candidate_that_hangs_while_it_waits_loses_its_turn(fixture: &dyn 
     leader.resign().await.expect("confirmed");
     let next = next.wins(fixture.ttl() * 2 + fixture.prompt()).await;
     let late = hung.await.map(|won| won.check());
-    assert!(!matches!(late, Ok(Ok(_))), "SAFETY BROKEN: elected while another leads: {next:?}");
+    assert_safe!(!matches!(late, Ok(Ok(_))), "elected while another leads: {next:?}");
     assert_eq!(late.map_err(|error| error.kind()), Err(ErrorKind::SessionLost));
     records(fixture, &election, 1, fixture.prompt()).await;
 }

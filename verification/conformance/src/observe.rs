@@ -12,6 +12,7 @@ use super::helpers::{
     Campaign, HANG_TIMEOUT, PollOutcome, QUIET, cycle, drop_at_poll, elector, expires, lead,
     on_temporary_runtime, setup, within,
 };
+use crate::assert_safe;
 
 /// An observer that asserts the invariants of its stream on every item.
 pub(super) struct Observer {
@@ -34,12 +35,7 @@ impl Observer {
         let item = within(HANG_TIMEOUT, "an observer's next item", self.events.next()).await;
         let event = item.expect("the stream does not end").expect("no final error");
         if let Some(leader) = event.leader() {
-            assert!(
-                self.highest <= Some(leader.token),
-                "SAFETY BROKEN: {} after {:?}",
-                leader.token,
-                self.highest
-            );
+            assert_safe!(self.highest <= Some(leader.token), "{} after {:?}", leader.token, self.highest);
             self.highest = Some(leader.token);
         }
         assert_ne!(self.last.as_ref(), Some(&event), "the same state twice in a row");

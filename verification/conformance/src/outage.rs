@@ -9,6 +9,7 @@ use super::helpers::{
     within,
 };
 use super::observe::Observer;
+use crate::assert_safe;
 
 /// An observer reports `Disconnected` during the outage, and recovers afterwards.
 pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
@@ -38,7 +39,7 @@ pub async fn observers_survive_a_restart(fixture: &dyn Fixture) {
         drop(next);
         next = lead_retrying(&*process, &election).await;
     }
-    assert!(next.token() > token, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(next.token() > token, "tokens out of order");
     observer.sees(next.token()).await;
     late.sees(next.token()).await;
     next.resign().await.expect("confirmed");
@@ -78,10 +79,10 @@ pub async fn claims_end_and_tokens_increase_over_a_restart(fixture: &dyn Fixture
     fixture.stop_service().await;
     let stopped = Instant::now();
     let lasted = claim.at(fixture.ttl() * 2).await.saturating_duration_since(stopped);
-    assert!(lasted < fixture.ttl(), "SAFETY BROKEN: it claimed for {lasted:?} after the service had stopped");
+    assert_safe!(lasted < fixture.ttl(), "it claimed for {lasted:?} after the service had stopped");
     fixture.start_service().await;
     let next = lead_retrying(&*process, &election).await;
-    assert!(next.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(next.token() > leader.token(), "tokens out of order");
     drop(leader);
     next.check().expect("it leads");
     records(fixture, &election, 1, fixture.failover_bound()).await;
@@ -111,6 +112,6 @@ pub async fn every_candidate_leads_after_a_restart(fixture: &dyn Fixture) {
         tokens.push(within(bound, "a turn after the restart", turn).await.expect("no panic").expect("led"));
     }
     tokens.sort();
-    assert!(tokens.is_sorted_by(|a, b| a < b), "SAFETY BROKEN: a token was issued twice: {tokens:?}");
+    assert_safe!(tokens.is_sorted_by(|a, b| a < b), "a token was issued twice: {tokens:?}");
     records(fixture, &election, 0, fixture.failover_bound()).await;
 }

@@ -8,7 +8,7 @@ use super::helpers::{
     Campaign, HANG_TIMEOUT, PollOutcome, QUIET, drop_at_poll, elector, eventually, expires, lead, records,
     setup, within,
 };
-use crate::assert_lost;
+use crate::{assert_lost, assert_safe};
 
 /// The leadership ends when `resign` is called, and its record is gone when `resign` returns.
 pub async fn resign_ends_the_leadership_and_removes_the_record(fixture: &dyn Fixture) {
@@ -51,7 +51,7 @@ pub async fn dropping_a_leadership_resigns(fixture: &dyn Fixture) {
     std::thread::spawn(move || drop(leader)).join().expect("a drop never panics");
     assert_lost(handle.check(), Loss::Resigned);
     let successor = waiting.wins(fixture.prompt()).await;
-    assert!(successor.token() > handle.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(successor.token() > handle.token(), "tokens out of order");
     records(fixture, &election, 1, fixture.prompt()).await;
 }
 
@@ -79,7 +79,7 @@ pub async fn a_stale_resign_spares_the_next_leadership_of_its_process(fixture: &
     fixture.delete_record(&election, stale.token()).await;
     within(HANG_TIMEOUT, "the loss of a deposed leadership", stale.ended()).await;
     let present = lead(&*process, &election).await;
-    assert!(present.token() > stale.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(present.token() > stale.token(), "tokens out of order");
     let error = within(HANG_TIMEOUT, "a stale resign", stale.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), ErrorKind::NotLeader, "{error}");
     // A deposed leader requests the removal of its record after the safety margin. Wait for the margin and

@@ -8,6 +8,7 @@ use futures::future::join;
 
 use super::fixture::Fixture;
 use super::helpers::{Campaign, HANG_TIMEOUT, eventually, lead, renewed};
+use crate::assert_safe;
 
 /// Returns the lock files in `lock_dir`.
 fn files(lock_dir: &Path) -> Vec<PathBuf> {
@@ -48,7 +49,7 @@ pub async fn with_a_bystander_in(fixture: &dyn Fixture, other: &dyn Fixture) {
     unlock(&lock_file);
     let (stranger, restarted) = join(start(other), start(fixture)).await;
     let successor = Campaign::start(&*restarted, &election).wins(fixture.prompt()).await;
-    assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(successor.token() > leader.token(), "tokens out of order");
     join(renewed(&successor), renewed(&unrelated)).await;
     for process in [bystander, stranger, restarted] {
         process.coordinator().close().await.expect("confirmed");

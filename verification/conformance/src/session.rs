@@ -11,6 +11,7 @@ use super::fixture::Fixture;
 use super::helpers::{
     Campaign, candidate, elector, ended_early, eventually, lead, lead_retrying, records, setup,
 };
+use crate::assert_safe;
 
 /// A session that expires while a candidate waits fails that campaign with `SessionLost`: it never hangs.
 pub async fn an_expired_session_fails_its_waiting_campaign(fixture: &dyn Fixture) {
@@ -90,7 +91,7 @@ pub async fn a_new_session_replaces_an_expired_one(fixture: &dyn Fixture) {
     let mut token = None;
     for _ in 0..3 {
         let leader = lead_retrying(&*process, &election).await;
-        assert!(Some(leader.token()) > token, "SAFETY BROKEN: {} after {token:?}", leader.token());
+        assert_safe!(Some(leader.token()) > token, "{} after {token:?}", leader.token());
         token = Some(leader.token());
         assert_eq!(leader.check().expect("it leads"), leader.token());
         process.expire().await;
@@ -140,13 +141,13 @@ pub async fn repeated_expiries_leave_nothing(fixture: &dyn Fixture) {
     }
     campaigns.shutdown().await;
     let claimed = claimed.lock().expect("no panic").clone();
-    assert!(
+    assert_safe!(
         claimed.iter().all(|own| own.is_sorted_by(|a, b| a < b)),
-        "SAFETY BROKEN: tokens in the order of the claims of each process: {claimed:?}"
+        "tokens in the order of the claims of each process: {claimed:?}"
     );
     let mut all = claimed.concat();
     all.sort_unstable();
-    assert!(all.is_sorted_by(|a, b| a < b), "SAFETY BROKEN: a token was issued twice: {claimed:?}");
+    assert_safe!(all.is_sorted_by(|a, b| a < b), "a token was issued twice: {claimed:?}");
     records(fixture, &election, 0, fixture.failover_bound()).await;
     for process in [&first, &second] {
         lead_retrying(&**process, &election).await.resign().await.expect("confirmed");

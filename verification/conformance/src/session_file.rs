@@ -8,6 +8,7 @@ use election_core::session_file::Contents;
 
 use super::fixture::{Fixture, Process};
 use super::helpers::{Campaign, HANG_TIMEOUT, eventually, lead, records, renewed, setup};
+use crate::assert_safe;
 
 /// The path of a temporary session file. The file is removed on drop.
 struct Temporary(PathBuf);
@@ -53,7 +54,7 @@ pub async fn ending_a_stored_session_elects_the_successor_at_once(fixture: &dyn 
         );
         revoker.end(&stored.session).await.expect("confirmed");
         let successor = waiting.wins(fixture.prompt()).await;
-        assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+        assert_safe!(successor.token() > leader.token(), "tokens out of order");
         revoker.end(&stored.session).await.expect("confirmed");
         renewed(&successor).await;
         successor.resign().await.expect("confirmed");

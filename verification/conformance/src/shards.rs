@@ -10,6 +10,7 @@ use tokio::task::JoinSet;
 
 use super::fixture::Fixture;
 use super::helpers::{HANG_TIMEOUT, candidate, eventually, setup, within};
+use crate::assert_safe;
 
 const SHARDS: u32 = 6;
 
@@ -73,7 +74,7 @@ pub async fn a_join_and_a_crash_move_only_the_shards_that_they_must(fixture: &dy
     };
     let assert_starts = |count: usize, after_a_stop: usize| {
         let starts = starts.lock();
-        assert!(starts.iter().all(|start| !start.overlaps), "SAFETY BROKEN: a shard had two owners");
+        assert_safe!(starts.iter().all(|start| !start.overlaps), "a shard had two owners");
         let found = (starts.len(), starts.iter().filter(|start| start.follows_a_stop).count());
         // Extra starts count as a timing failure, because a busy machine can lose a session and move more
         // shards.

@@ -25,7 +25,7 @@ pub async fn a_successor_leads_in_time_after_a_crash(fixture: &dyn Fixture) {
     let successor = waiting.wins(fixture.failover_bound()).await;
     let claimed = first_claim(&successor);
     assert_no_overlap(claim.at(fixture.ttl()).await, claimed);
-    assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(successor.token() > leader.token(), "tokens out of order");
 }
 
 /// A partitioned leader's last successful `check` precedes its successor's first successful `check`.

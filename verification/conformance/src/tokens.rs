@@ -4,6 +4,7 @@ use election_core::{ElectionName, FencingToken};
 
 use super::fixture::{Fixture, Process};
 use super::helpers::{Campaign, HANG_TIMEOUT, expires, lead, lead_retrying, records, setup, within};
+use crate::assert_safe;
 
 /// Wins, asserts that the token has increased, and resigns.
 async fn win_once(
@@ -13,7 +14,7 @@ async fn win_once(
     when: &str,
 ) {
     let leader = lead(process, election).await;
-    assert!(Some(leader.token()) > *last, "SAFETY BROKEN: {when}: {} after {last:?}", leader.token());
+    assert_safe!(Some(leader.token()) > *last, "{when}: {} after {last:?}", leader.token());
     *last = Some(leader.token());
     leader.resign().await.expect("confirmed");
 }
@@ -36,13 +37,10 @@ pub async fn tokens_increase_over_a_loss(fixture: &dyn Fixture) {
     let waiting = Campaign::queued(fixture, &*second, &election, 2).await;
     first.crash();
     let successor = waiting.wins(fixture.failover_bound()).await;
-    assert!(successor.token() > crashed.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(successor.token() > crashed.token(), "tokens out of order");
     second.expire().await;
     expires(fixture.failover_bound(), &successor).await;
-    assert!(
-        lead_retrying(&*second, &election).await.token() > successor.token(),
-        "SAFETY BROKEN: tokens out of order"
-    );
+    assert_safe!(lead_retrying(&*second, &election).await.token() > successor.token(), "tokens out of order");
 }
 
 /// Tokens increase even if the election is completely removed from the service.
@@ -68,7 +66,7 @@ pub async fn a_removed_election_can_be_used_again(fixture: &dyn Fixture) {
     fixture.remove_election(&election).await;
     within(fixture.prompt(), "the loss of a leadership that was removed", leader.ended()).await;
     let successor = lead(&*second, &election).await;
-    assert!(successor.token() > leader.token(), "SAFETY BROKEN: tokens out of order");
+    assert_safe!(successor.token() > leader.token(), "tokens out of order");
     drop(leader);
     let next = Campaign::queued(fixture, &*first, &election, 2).await;
     successor.resign().await.expect("confirmed");
@@ -98,6 +96,6 @@ pub async fn tokens_are_unique_under_contention(fixture: &dyn Fixture) {
     }
     let tokens = tokens.lock().expect("no panic").clone();
     assert_eq!(tokens.len(), 3 * WINS);
-    assert!(tokens.is_sorted_by(|a, b| a < b), "SAFETY BROKEN: {tokens:?}");
+    assert_safe!(tokens.is_sorted_by(|a, b| a < b), "{tokens:?}");
     records(fixture, &election, 0, fixture.prompt()).await;
 }

@@ -12,7 +12,7 @@ use super::helpers::{
 };
 use super::list_candidates::list;
 use super::observe::Observer;
-use crate::assert_lost;
+use crate::{assert_lost, assert_safe};
 
 /// Empty, text, binary, separator-like and maximum-size values all round-trip.
 pub async fn values_round_trip(fixture: &dyn Fixture) {
@@ -158,7 +158,7 @@ pub async fn a_deposed_leader_changes_no_value(fixture: &dyn Fixture) {
     // The leader may not have noticed the deletion yet.
     let changed = within(HANG_TIMEOUT, "a change without a record", leader.set_value("deposed")).await;
     assert_eq!(ErrorKind::from(loss_of(changed)), ErrorKind::SessionLost);
-    assert!(leader.check().is_err(), "SAFETY BROKEN: set_value reported the loss, but check still succeeds");
+    assert_safe!(leader.check().is_err(), "set_value reported the loss, but check still succeeds");
     let successor = waiting.wins(fixture.prompt()).await;
     assert_value(&*second, &election, &successor, b"").await;
     let handle = successor.handle();

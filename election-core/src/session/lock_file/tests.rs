@@ -3,6 +3,7 @@ use std::os::unix::net::UnixListener;
 use std::process::Command;
 use std::time::SystemTime;
 
+use election_conformance::assert_safe;
 use fork::{Fork, fork, waitpid};
 use tempfile::TempDir;
 use tokio::time::Instant;
@@ -41,7 +42,7 @@ impl Host {
         let (successor, revoked) = (self.process("successor"), Mutex::new(Vec::new()));
         let started = Instant::now();
         let revoke = |handle: String| {
-            assert!(started.elapsed() >= WAIT, "SAFETY BROKEN: the successor has not waited");
+            assert_safe!(started.elapsed() >= WAIT, "the successor has not waited");
             revoked.lock().push(handle.clone());
             async move { handle != "foreign" }
         };

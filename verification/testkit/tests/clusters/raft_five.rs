@@ -4,7 +4,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result};
-use election_conformance::{Fixture, Needs, conformance_tests};
+use election_conformance::{Fixture, Needs, assert_safe, conformance_tests};
 use election_core::Candidate;
 use testkit::conformance::raft;
 use testkit::raft::{RaftCluster, RaftOptions};
@@ -68,7 +68,7 @@ async fn elections_go_on_without_two_members_and_end_without_three() -> Result<(
     };
     let after = timeout(PATIENCE, again).await.context("a leader")??;
     after.check()?;
-    assert!(after.token() > token, "SAFETY BROKEN: tokens out of order");
+    assert_safe!(after.token() > token, "tokens out of order");
     victims.try_for_each(|node| node.kill())?;
     testkit::within("the end of a leadership that no majority confirms", PATIENCE, after.cancelled()).await?;
     Ok(())

@@ -6,6 +6,7 @@
 use std::{env, process::Command};
 
 use anyhow::{Result, ensure};
+use election_conformance::assert_safe;
 use election_core::clock::Instant;
 use rustix::time::{ClockId, clock_gettime};
 use testkit::need::{self, Tool};
@@ -25,5 +26,5 @@ fn the_boot_clock_counts_time_in_suspend() -> Result<()> {
 fn after_an_hour_of_suspend() {
     let monotonic = clock_gettime(ClockId::Monotonic).tv_sec;
     let slept = Instant::now().as_nanos() / 1_000_000_000 - monotonic.unsigned_abs();
-    assert!(slept >= 3600, "SAFETY BROKEN: the clock counted only {slept} s");
+    assert_safe!(slept >= 3600, "the clock counted only {slept} s");
 }

@@ -14,6 +14,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
+use election_conformance::assert_safe;
 use election_core::{Candidate, Coordinator, Leadership};
 use testkit::{
     Node, READY_WITHIN,
@@ -158,7 +159,7 @@ async fn depose(
         "trial {trial}: disturbed for {disturbed:?}, valid until {:?}, the successor after {claimed:?}",
         last_valid - cut
     );
-    assert!(first.check().is_err(), "SAFETY BROKEN: two leaders, {claimed:?} after the cut");
+    assert_safe!(first.check().is_err(), "two leaders, {claimed:?} after the cut");
     assert!(partition.end()? > 0, "not exercised: not one packet was lost");
     drop((first, successor));
     ours.close().await.ok();

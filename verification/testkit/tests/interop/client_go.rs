@@ -4,7 +4,7 @@
 use std::{sync::Arc, time::Duration};
 
 use anyhow::Result;
-use election_conformance::assert_not_expired;
+use election_conformance::{assert_not_expired, assert_safe};
 use election_core::{Coordinator, Elector};
 use history::Stamp;
 use testkit::{
@@ -79,7 +79,7 @@ async fn we_take_turns() -> Result<()> {
     sleep(ttl() * 2).await;
     let has_led = theirs.has_led();
     first.check()?;
-    assert!(!has_led, "SAFETY BROKEN: they lead while we do");
+    assert_safe!(!has_led, "they lead while we do");
 
     first.save_checkpoint("cursor").await?;
     let first_token = first.token();
@@ -87,14 +87,14 @@ async fn we_take_turns() -> Result<()> {
     theirs.leads().await?;
     let their_lead = won_by(&mut events, "").await?;
     assert_eq!(their_lead.id, theirs.identity());
-    assert!(their_lead.token > first_token, "SAFETY BROKEN: tokens increase across the two libraries");
+    assert_safe!(their_lead.token > first_token, "tokens increase across the two libraries");
 
     let mut second = campaign(&mixed.elector, "again", "our second value");
     sleep(ttl() * 2).await;
     assert_waits(&mut second).await;
     theirs.resign().await?;
     let second = won(second).await?;
-    assert!(second.token() > their_lead.token, "SAFETY BROKEN: tokens increase across the two libraries");
+    assert_safe!(second.token() > their_lead.token, "tokens increase across the two libraries");
     assert_eq!(won_by(&mut events, "our second value").await?.token, second.token());
     assert_eq!(
         second.load_checkpoint().await?.value,
@@ -145,7 +145,7 @@ async fn they_lead_only_after_our_leader_that_is_cut_off_has_stopped() -> Result
         }
     };
     timeout(SOON, acts).await?;
-    assert!(theirs.leads().await? > last_act.mono_ns, "SAFETY BROKEN: they led while we did");
+    assert_safe!(theirs.leads().await? > last_act.mono_ns, "they led while we did");
 
     // Neither our late renewal nor our late resignation may take the Lease from client-go.
     mixed.link.heal().await?;

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use anyhow::{Result, bail};
 use async_trait::async_trait;
+use election_conformance::assert_safe;
 use election_core::{Coordinator, Elector};
 use testkit::service::Service;
 use testkit::until;
@@ -109,10 +110,7 @@ pub(crate) async fn we_take_turns(fixture: Fixture<impl Side>) -> Result<()> {
     assert_waits(&mut second).await;
     theirs.resign().await?;
     let second = won(second).await?;
-    assert!(
-        second.token() > their_lead.token,
-        "SAFETY BROKEN: tokens increase across the two implementations"
-    );
+    assert_safe!(second.token() > their_lead.token, "tokens increase across the two implementations");
     theirs.sees("our second value").await?;
     assert_eq!(won_by(&mut events, "our second value").await?.token, second.token());
     fixture.elector.resign(second).await?;
@@ -174,7 +172,7 @@ pub(crate) async fn they_lead_after_our_session_has_gone(fixture: Fixture<impl S
     fixture.end_first_session().await?;
     theirs.leads().await?;
     testkit::within("the loss", SOON, ours.cancelled()).await?;
-    assert!(ours.check().is_err(), "SAFETY BROKEN: it checks after its loss");
+    assert_safe!(ours.check().is_err(), "it checks after its loss");
     Ok(())
 }
 

@@ -4,6 +4,7 @@ use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use election::fencing::{Fenced, SqlFence};
+use election_conformance::assert_safe;
 use election_core::{ElectionName, ErrorKind, FencingToken};
 use sqlx::{AnyPool, PgPool, Row, SqlitePool};
 use testkit::postgres::Postgres;
@@ -86,7 +87,7 @@ const OFFERS: [(&str, u64, bool); 6] = [
 /// Asserts the expected result. A rejection must report the highest token.
 fn judge(admitted: election_core::Result<()>, token: u64, highest: u64, expected: bool) -> Result<()> {
     match admitted {
-        Ok(()) => ensure!(expected, "SAFETY BROKEN: {token} was admitted after {highest}"),
+        Ok(()) => assert_safe!(expected, "{token} was admitted after {highest}"),
         Err(error) => {
             let (token, highest) = (FencingToken::new(token), FencingToken::new(highest));
             ensure!(!expected && error.downcast_ref() == Some(&Fenced { token, highest }), "{error}");
@@ -152,7 +153,7 @@ async fn the_statement_for_any_client_aborts_the_transaction_of_a_former_leader(
         // Run the SQL as a prepared statement, because some clients prepare every statement.
         let state = tx.execute(&sql, &[]).await.err().and_then(|error| error.code().cloned());
         ensure!(state == (!expected).then(|| SqlState::from_code("EL003")), "{token}: {state:?}");
-        ensure!(tx.batch_execute("SELECT 1").await.is_ok() == expected, "SAFETY BROKEN: {token}");
+        assert_safe!(tx.batch_execute("SELECT 1").await.is_ok() == expected, "{token}");
         tx.commit().await?;
     }
     Ok(())
