@@ -25,17 +25,13 @@ pub(crate) fn packages() -> Result<Vec<Package>> {
 }
 
 /// Returns the targets that `cargo test --workspace` runs.
-pub(crate) fn default_targets() -> Result<Vec<Target>> {
-    Ok(packages()?.into_iter().flat_map(|package| package.tests).collect())
+pub(crate) fn default_targets(packages: &[Package]) -> Vec<Target> {
+    packages.iter().flat_map(|package| &package.tests).cloned().collect()
 }
 
 /// Returns all targets that have tests, including the extended tests.
-pub(crate) fn all_targets() -> Result<Vec<Target>> {
-    Ok(packages()?
-        .into_iter()
-        .flat_map(|package| [package.tests, package.extended_tests])
-        .flatten()
-        .collect())
+pub(crate) fn all_targets(packages: &[Package]) -> Vec<Target> {
+    packages.iter().flat_map(|package| package.tests.iter().chain(&package.extended_tests)).cloned().collect()
 }
 
 fn parse(metadata: &str) -> Option<Vec<Package>> {

@@ -180,11 +180,7 @@ impl Detector {
 
 fn run_test(binary: &Binary, test: &str, mutant: Option<&str>, slow: &str) -> Result<Outcome> {
     let mut command = Command::new("timeout");
-    command.args(["--kill-after=5", TIMEOUT]).arg(&binary.program).args([
-        "--include-ignored",
-        "--exact",
-        test,
-    ]);
+    command.args(["--kill-after=5", TIMEOUT]).arg(&binary.program).args(test::BY_NAME).arg(test);
     command.current_dir(&binary.folder).stdin(Stdio::null()).env(ACTIVE, mutant.unwrap_or_default());
     // What the gate runs must catch the mutant with the gate's seeds.
     command.envs(test::FIXED_SEEDS.iter().copied()).env("TESTKIT_SLOW", slow);

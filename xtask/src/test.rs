@@ -69,7 +69,9 @@ const LISTED: usize = 10;
 const SHOW_OUTPUT: [&str; 4] = ["--nocapture", "--no-capture", "--show-output", "--list"];
 
 /// Options with which a test binary runs exactly the tests that follow, even if they are ignored.
-const BY_NAME: [&str; 2] = ["--include-ignored", "--exact"];
+pub(crate) const BY_NAME: [&str; 2] = ["--include-ignored", "--exact"];
+/// Options of the user's filter that select tests, and that a test binary rejects together with [`BY_NAME`].
+const REPLACED_BY_NAME: [&str; 3] = ["--ignored", "--include-ignored", "--exact"];
 
 /// Runs the stages of `cargo xtask test`, until one fails.
 pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) -> Result<()> {
@@ -111,13 +113,19 @@ pub(crate) fn all(steps: &mut Steps, arguments: &TestArguments) -> Result<()> {
     Ok(())
 }
 
-/// Checks that `programs` run at least one of the tests that catch each mutant.
+/// Checks that `programs` run at least one of the tests that each mutant names, and that no mutant names a test that
+/// is missing from one of `programs`.
 fn check_mutants(programs: &[Program]) -> Result<()> {
-    let runs = |(target, test): &(Target, String)| {
-        programs.iter().any(|program| program.binary.target == *target && program.arguments.contains(test))
-    };
     for (mutant, tests) in mutant_patches::tests()? {
-        ensure!(tests.iter().any(runs), "the gate runs none of the tests that the mutant {mutant} names");
+        let mut runs_one = false;
+        for (target, test) in &tests {
+            if let Some(program) = programs.iter().find(|program| program.binary.target == *target) {
+                let exists = !program.binary.list(["--exact", test])?.is_empty();
+                ensure!(exists, "the mutant {mutant} names the test {test}, which {target} does not have");
+                runs_one |= program.arguments.contains(test);
+            }
+        }
+        ensure!(runs_one, "the gate runs none of the tests that the mutant {mutant} names");
     }
     Ok(())
 }
@@ -189,16 +197,14 @@ impl Runner<'_> {
             return Ok(Some(filter.clone()));
         }
         self.suite.check_patterns(target, &binary.list::<&str>([])?)?;
-        let without = |option| filter.iter().filter(move |it| *it != option);
-        let mut tests = binary.list(without("--list"))?;
+        let mut tests = binary.list(filter.iter().filter(|it| *it != "--list"))?;
         let ignored = binary.ignored()?;
         for (test, reason) in &ignored {
             suites::check_ignore_reason(reason).with_context(|| format!("{target} {test}"))?;
         }
         let is_run = |reason: &String| self.suite.runs_ignored(reason);
         tests.retain(|test| self.suite.has(target, test) && ignored.get(test).is_none_or(is_run));
-        let options = without("--exact").cloned().chain(BY_NAME.map(str::to_owned));
-        Ok((!tests.is_empty()).then(|| options.chain(tests).collect()))
+        Ok((!tests.is_empty()).then(|| by_name(filter, tests)))
     }
 
     fn run_docs(&self) -> Result<Counts> {
@@ -322,6 +328,12 @@ impl Runner<'_> {
     }
 }
 
+/// Returns the arguments that run exactly `tests`, with the other options of the user's `filter`.
+fn by_name(filter: &[String], tests: Vec<String>) -> Vec<String> {
+    let options = filter.iter().filter(|it| !REPLACED_BY_NAME.contains(&it.as_str()));
+    options.cloned().chain(BY_NAME.map(str::to_owned)).chain(tests).collect()
+}
+
 /// Retries a failed test until it passes, fails in a way that rules out a retry, or has no retries left.
 fn repeat(tally: &mut Tally, test: &str, mut try_again: impl FnMut() -> Result<Tally>) -> Result<()> {
     let mut counted = 0;
@@ -382,6 +394,17 @@ mod tests {
 
     fn in_a_stall() -> Tally {
         stalled(&[("x", "it leads: Unproven")])
+    }
+
+    #[test]
+    fn a_test_binary_accepts_each_selection_option_of_the_user() -> Result<()> {
+        let test = "test::tests::two_leaders_are_not_taken_back";
+        for option in ["--ignored", "--include-ignored", "--exact", "--nocapture"] {
+            let arguments = by_name(&[option.to_owned()], vec![test.to_owned()]);
+            let output = Run::new(env::current_exe()?).args(arguments).output()?;
+            assert!(output.contains("1 passed"), "{option}: {output}");
+        }
+        Ok(())
     }
 
     #[test]

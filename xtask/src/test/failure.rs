@@ -300,6 +300,11 @@ mod tests {
             (laws, &[SAFETY_BROKEN, LEFT_BEHIND, "\"TIMING", "\"timed out"]),
             (testkit, &["\"timed out"]),
             (include_str!("../../../verification/testkit/src/need.rs"), &[MISSING]),
+            (include_str!("../../../election-core/src/session/lock_file/tests.rs"), &[MISSING]),
+            (
+                include_str!("../../../verification/conformance/src/safety.rs"),
+                &[&format!("\"{SAFETY_BROKEN}")],
+            ),
             (errors, &["\"unavailable", "\"timed out"]),
         ] {
             assert_eq!(words.iter().find(|word| !source.contains(**word)), None);

@@ -8,7 +8,11 @@ use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
 
-use crate::{binaries::Target, machine::needs::*, metadata};
+use crate::{
+    binaries::Target,
+    machine::needs::*,
+    metadata::{self, all_targets, default_targets},
+};
 
 /// A named selection of tests.
 #[derive(Debug)]
@@ -16,8 +20,7 @@ pub(super) struct Suite {
     pub(super) name: &'static str,
     about: &'static str,
     /// Each row has a pattern for a test binary (`PACKAGE TARGET`), and patterns for its tests. A binary uses the
-    /// first row that matches, and binaries start in the order of their rows. `*` matches any text, and a pattern
-    /// that begins with `!` excludes tests.
+    /// first row that matches, and binaries start in the order of their rows. `*` matches any text.
     programs: &'static [(&'static str, &'static [&'static str])],
     /// The prerequisites in addition to [`SERVERS`].
     needs: &'static [&'static [Need]],
@@ -297,7 +300,7 @@ pub(super) fn list() -> String {
 /// Checks that each row of a suite matches a test binary, and that some extended suite runs each binary in full.
 /// Otherwise that binary's extended tests would never run.
 pub(crate) fn check() -> Result<()> {
-    let problems = problems(&metadata::all_targets()?);
+    let problems = problems(&all_targets(&metadata::packages()?));
     ensure!(problems.is_empty(), "{}\nsee {}", problems.join("\n"), file!());
     Ok(())
 }
@@ -333,11 +336,12 @@ impl Suite {
 
     /// Returns the suite's test binaries in the order in which they start. An empty `packages` selects all packages.
     pub(super) fn select(&self, packages: &[String]) -> Result<Vec<Target>> {
-        let all = metadata::all_targets()?;
-        let default = metadata::default_targets()?;
+        let workspace = metadata::packages()?;
         let targets = |suite: &Self| {
-            let targets = if suite.is_gate() { &default } else { &all };
-            Vec::from_iter(targets.iter().filter(|target| !suite.patterns(target).is_empty()).cloned())
+            let mut targets =
+                if suite.is_gate() { default_targets(&workspace) } else { all_targets(&workspace) };
+            targets.retain(|target| !suite.patterns(target).is_empty());
+            targets
         };
         for package in packages {
             let has = |suite: &&Suite| targets(suite).iter().any(|target| target.package == *package);
@@ -357,16 +361,13 @@ impl Suite {
     }
 
     pub(super) fn has(&self, target: &Target, test: &str) -> bool {
-        let patterns = self.patterns(target);
-        let mut left_out = patterns.iter().filter_map(|pattern| pattern.strip_prefix('!'));
-        patterns.iter().any(|pattern| matches(pattern, test))
-            && !left_out.any(|pattern| matches(pattern, test))
+        self.patterns(target).iter().any(|pattern| matches(pattern, test))
     }
 
     /// Fails if a pattern matches none of the binary's tests, so that renaming a test cannot remove it from a suite.
     pub(super) fn check_patterns(&self, target: &Target, tests: &[String]) -> Result<()> {
         for pattern in self.patterns(target).iter().filter(|pattern| **pattern != "*") {
-            let is_used = tests.iter().any(|test| matches(pattern.trim_start_matches('!'), test));
+            let is_used = tests.iter().any(|test| matches(pattern, test));
             ensure!(is_used, "{target} has no test {pattern}: update {}", file!());
         }
         Ok(())
@@ -400,7 +401,7 @@ mod tests {
 
     #[test]
     fn a_binary_without_a_suite_and_a_suite_without_a_binary_are_found() -> Result<()> {
-        let mut targets = metadata::all_targets()?;
+        let mut targets = all_targets(&metadata::packages()?);
         targets.retain(|target| target.name != "interop");
         targets.push(Target::new("testkit", "new"));
         let expected =
