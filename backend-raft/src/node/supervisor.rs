@@ -7,6 +7,7 @@ use election_embedded::host::host;
 use election_embedded::network::{Answer, Failure, Lifecycle, LocalNode, Request, Security};
 use futures::future::{self, BoxFuture, FutureExt};
 use futures::stream::{self, BoxStream, StreamExt};
+use openraft::async_runtime::WatchReceiver;
 use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio_util::sync::{CancellationToken, DropGuard};
@@ -140,17 +141,19 @@ impl LocalNode for SupervisedNode {
     }
 
     fn leaders(&self) -> BoxStream<'static, NodeId> {
-        let subscribe = |current: &mut CurrentService| match &*current.borrow_and_update() {
+        let mut current = self.0.clone();
+        let leaders = match &*current.borrow_and_update() {
             Some(service) => service.leaders(),
             None => stream::pending().boxed(),
         };
-        let mut current = self.0.clone();
-        let state = (subscribe(&mut current), current);
-        let leaders = stream::unfold(state, move |(mut leaders, mut current)| async move {
+        let leaders = stream::unfold((leaders, current), |(mut leaders, mut current)| async move {
             loop {
                 tokio::select! {
                     Some(leader) = leaders.next() => return Some((leader, (leaders, current))),
-                    Ok(()) = current.changed() => leaders = subscribe(&mut current),
+                    Ok(()) = current.changed() => leaders = match &*current.borrow_and_update() {
+                        Some(service) => leaders_after_restart(service),
+                        None => stream::pending().boxed(),
+                    },
                 }
             }
         });
@@ -169,4 +172,13 @@ impl LocalNode for SupervisedNode {
             None => future::ready(Answer::Once(Err(Failure::NotLeader { leader: None }))).boxed(),
         }
     }
+}
+
+/// Like [`LocalNode::leaders`], but begins with the current leader. A restarted node may learn of a leader before an
+/// existing stream notices the restart.
+fn leaders_after_restart(service: &RaftService) -> BoxStream<'static, NodeId> {
+    // Subscribe first, so that a change between the two lines is not lost.
+    let changes = service.leaders();
+    let known = service.ctx.raft.server_metrics().borrow_watched().current_leader;
+    stream::iter(known).chain(changes).boxed()
 }

@@ -133,6 +133,7 @@ async fn a_node_is_restarted_after_a_full_disk() {
     let supervisor = Supervisor::start_with(TIMEOUT, Box::new(start)).await.unwrap();
     let member = supervisor.local();
     let mut leaders = member.leaders();
+    let mut polled_late = member.leaders();
     let key = SessionKey::of(1);
     let opened = call(&member, Request::Open { key, ttl_ms: 60_000 }).await.unwrap();
     let Response::Written { outcome: Outcome::Opened { session }, .. } = opened else { panic!("{opened:?}") };
@@ -155,6 +156,8 @@ async fn a_node_is_restarted_after_a_full_disk() {
     };
     let places = tokio::time::timeout(TIMEOUT, queue).await.unwrap();
     assert_eq!(places[0].0.candidacy, CandidacyId { session, number: 0 });
+    // A stream also reports the election if it was not polled until the election was over.
+    assert_eq!(tokio::time::timeout(TIMEOUT, polled_late.next()).await, Ok(Some(1)));
     assert!(supervisor.failure().borrow().is_none());
     supervisor.shutdown().await;
     assert!(!member.is_serving());
