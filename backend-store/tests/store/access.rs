@@ -4,6 +4,7 @@ use std::fs;
 use std::time::Duration;
 
 use anyhow::{Context, Result};
+use election_conformance::assert_safe;
 use election_core::ErrorKind;
 use testkit::minio::Minio;
 use testkit::minio::{ACCESS_KEY, SECRET};
@@ -63,17 +64,24 @@ async fn a_forged_hint_changes_nothing(options: RedisOptions) -> Result<()> {
     let key = format!("election.{ELECTION}");
     let (_, cell) = server.get(ROOT, &key).await?.context("no cell")?;
     let forged = String::from_utf8(cell)?.replace("honest", "forged");
-    for (secret, left) in
-        [("guess".into(), "honest"), (server.ask::<String>("HGET election @name").await?, "forged")]
-    {
-        let (version, _) = server.get(ROOT, &key).await?.context("no cell")?;
-        server.publish(ROOT, &secret, &format!("{key} {version} {version} {forged}")).await?;
-        // The response to this read arrives after the hint, so the hint has been received by then. The next
-        // write stores the leader's cached copy of the cell, which reveals whether the hint was accepted.
-        process.checkpoint("other").await?;
-        leader.set_value("v").await?;
-        assert_eq!(leader.load_checkpoint().await?.value, left, "signed with {secret}");
-    }
+    // A process may ignore even a valid hint, for example while it is reading the cell, so send several.
+    let is_accepted = async |secret: &str| -> Result<bool> {
+        for _ in 0..10 {
+            let (version, _) = server.get(ROOT, &key).await?.context("no cell")?;
+            server.publish(ROOT, secret, &format!("{key} {version} {version} {forged}")).await?;
+            // The response to this read arrives after the hint, so the hint has been received by then. The next
+            // write stores the leader's cached copy of the cell, which reveals whether the hint was accepted.
+            process.checkpoint("other").await?;
+            leader.set_value("v").await?;
+            if leader.load_checkpoint().await?.value == "forged" {
+                return Ok(true);
+            }
+        }
+        Ok(false)
+    };
+    assert_safe!(!is_accepted("guess").await?, "a hint with a wrong signature changed the checkpoint");
+    let secret: String = server.ask("HGET election @name").await?;
+    assert!(is_accepted(&secret).await?, "the test's hints are ignored even with the right signature");
     Ok(())
 }
 
