@@ -48,7 +48,7 @@
 //! | feature | enables |
 //! | --- | --- |
 //! | `postgres`, `kubernetes`, `etcd`, `zk`, `redis`, `s3`, `raft`, `paxos` | a backend [by URL](connect), and the module of that name with its `Config` |
-//! | `sqlx`, `tokio-postgres` | PostgreSQL through your existing sqlx 0.9 (Rust 1.94) or tokio-postgres client, and fences in that client's transactions. `postgres` implies `tokio-postgres` |
+//! | `sqlx`, `tokio-postgres` | PostgreSQL through your existing sqlx 0.9 or tokio-postgres client, and fences in that client's transactions. `postgres` implies `tokio-postgres` |
 //! | `postgres-adapter`, `kubernetes-adapter` | the backend through your existing client of any version, with `Config::with_client`. These features add no client dependency |
 //! | `store` | `election::store`, which supports any store with compare-and-swap through an adapter of four methods |
 //! | `object-store` | `store`, and an adapter for the `ObjectStore` trait of object_store 0.14 |

@@ -18,8 +18,9 @@ jobs:
     runs-on: ubuntu-24.04
     timeout-minutes: 120
     container:
-      # Debian 12 has the oldest supported etcd and ZooKeeper. Rust is pinned, so that a new lint cannot break CI.
-      image: rust:1.95-bookworm
+      # Debian 12 has the oldest supported etcd and ZooKeeper. Rust is pinned to the minimum version, so that
+      # CI checks that version and a new lint cannot break it.
+      image: rust:1.100-bookworm
       # Tests create namespaces and cgroups, and keep the servers' data in /dev/shm.
       options: --privileged --init --tmpfs /dev/shm:exec,size=4g
     # These settings match .ci/run. GitHub sets CI=true, so a skipped test fails the run.

@@ -124,7 +124,7 @@ pub(crate) async fn receive(
                     }
                 }
                 // The coordinator is closed.
-                None => return std::future::pending().await,
+                None => std::future::pending::<!>().await,
             }
         }
         from = 0;

@@ -179,11 +179,11 @@ pub(crate) enum Message {
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, Failure> {
-    postcard::to_stdvec(message).map(Bytes::from).map_err(malformed)
+    postcard::to_vec(message).map(Bytes::from).map_err(malformed)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
-    postcard::from_bytes(bytes).map_err(malformed)
+    postcard::from_bytes(bytes).map_err(|error| malformed(format!("{error:?}")))
 }
 
 /// Decodes a request and encodes it again. Only for the fuzzer.

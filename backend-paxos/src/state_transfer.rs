@@ -3,8 +3,6 @@
 //! A snapshot may be larger than a network frame, so it is sent in chunks. Encoding and decoding run on a
 //! blocking thread, so that they do not delay heartbeats.
 
-use std::io;
-
 use bytes::Bytes;
 use election_core::backend::Mutex;
 use election_core::clock::Instant;
@@ -38,7 +36,7 @@ impl Snapshot {
     /// Sends the snapshot, and returns its index if `node` has installed it.
     pub(crate) async fn send(self, link: &mut Link<'_>, node: NodeId) -> Option<Index> {
         let Self { ballot, index, seats, state } = self;
-        let encoded = blocking::run(move || state.encode().map_err(io::Error::other)).await;
+        let encoded = blocking::run(move || state.encode()).await;
         let mut rest = Bytes::from(encoded.ok()?);
         tracing::info!(node, index, bytes = rest.len(), "sending the state to a member");
         let mut offset = 0;
@@ -77,7 +75,7 @@ impl Receiver {
             }
             std::mem::take(received)
         };
-        let state = blocking::run(move || State::decode(&encoded).map_err(io::Error::other)).await;
+        let state = blocking::run(move || State::decode(&encoded)).await;
         Ok(ctx.acceptor().install(ballot, index, seats, state.map_err(malformed)?, Instant::now()))
     }
 }

@@ -84,7 +84,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
                 index = id.index,
                 term = id.leader_id.term,
                 leader = id.leader_id.node_id,
-                entry = postcard::to_stdvec(&entry).ok().as_deref(),
+                entry = postcard::to_vec(&entry).ok().as_deref(),
                 ?outcome,
                 members = ?self.replica.members().borrow().iter().map(|member| member.id).collect::<Vec<_>>(),
                 state = traced_state(&self.replica).as_deref(),
@@ -107,7 +107,7 @@ impl RaftStateMachine<TypeConfig> for StateMachineAdapter {
         let saved = meta.clone();
         let install = move || {
             // Decode first: a corrupt snapshot must not replace a good one.
-            let state = State::decode(&snapshot).map_err(io::Error::other)?;
+            let state = State::decode(&snapshot)?;
             file.save(&saved, &snapshot)?;
             Ok(state)
         };
@@ -150,7 +150,7 @@ impl RaftSnapshotBuilder<TypeConfig> for SnapshotBuilder {
         let state = std::mem::take(&mut self.state);
         let file = self.file.clone();
         blocking::run(move || {
-            let snapshot = Bytes::from(state.encode().map_err(io::Error::other)?);
+            let snapshot = Bytes::from(state.encode()?);
             file.save(&meta, &snapshot)?;
             Ok(Snapshot { meta, snapshot })
         })

@@ -1,5 +1,7 @@
 //! Raft RPCs between members. The transport carries them as opaque bytes.
 
+use std::fmt::Debug;
+
 use bytes::Bytes;
 use election_embedded::network::Failure;
 use openraft::raft::{
@@ -79,7 +81,7 @@ impl RaftRequest {
 }
 
 pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, Failure> {
-    postcard::to_stdvec(message).map(Bytes::from).map_err(malformed)
+    postcard::to_vec(message).map(Bytes::from).map_err(malformed)
 }
 
 pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
@@ -96,6 +98,6 @@ pub fn reencode_response(bytes: &[u8]) -> Option<Bytes> {
     encode(&decode::<RaftResponse>(bytes).ok()?).ok()
 }
 
-fn malformed(error: postcard::Error) -> Failure {
-    Failure::Forbidden { why: format!("malformed Raft message: {error}") }
+fn malformed(error: impl Debug) -> Failure {
+    Failure::Forbidden { why: format!("malformed Raft message: {error:?}") }
 }

@@ -77,7 +77,7 @@ pub(crate) async fn receive(client: &zk::Client, root: &str, records: &OwnRecord
                         "cannot watch for requests to step down or requeue: this session's candidates will not receive them"
                     );
                 }
-                return pending().await;
+                pending::<!>().await;
             }
         };
         backoff.reset();

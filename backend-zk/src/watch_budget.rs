@@ -119,7 +119,8 @@ impl WatchBudget {
         let bytes = self.chroot + path.len();
         let used = self.used.fetch_add(bytes, Ordering::Relaxed) + bytes;
         // If the limit is exceeded, dropping the permit returns its bytes.
-        Some(WatchPermit { used: self.used.clone(), bytes }).filter(|_| used <= limit)
+        let permit = WatchPermit { used: self.used.clone(), bytes };
+        (used <= limit).then_some(permit)
     }
 
     /// Registers a leader's record for polling by [`check_unwatched`](Self::check_unwatched).

@@ -25,6 +25,7 @@ const PREFIX: &str = "election-bench";
 /// Installs ring as the default rustls provider. ZooKeeper's TLS client enables a second provider, so rustls
 /// cannot choose by itself.
 fn install_tls_provider() {
+    #[expect(deprecated, reason = "ring is still our default provider: see SECURITY.md")]
     let _ = rustls::crypto::ring::default_provider().install_default();
 }
 

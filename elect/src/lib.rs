@@ -124,7 +124,6 @@ impl Command {
 }
 
 /// Runs `elect` with this process's command-line arguments.
-#[must_use]
 pub fn main() -> ExitCode {
     let Arguments { global, command } = match Arguments::try_parse() {
         Ok(arguments) => arguments,

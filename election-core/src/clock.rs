@@ -172,7 +172,7 @@ impl ManualClock {
 
     /// Moves the clock forward.
     pub fn advance(&self, by: Duration) {
-        let _ = self.nanos.fetch_update(SeqCst, SeqCst, |nanos| Some((Instant(nanos) + by).0));
+        let _ = self.nanos.try_update(SeqCst, SeqCst, |nanos| Some((Instant(nanos) + by).0));
     }
 }
 

@@ -170,7 +170,6 @@ impl Coordinator {
     ///
     /// # Cancel safety
     /// Dropping the stream ends the observation.
-    #[must_use]
     pub fn observe_candidates(&self, name: &str) -> BoxStream<'static, Result<Vec<CandidateStatus>>> {
         match self.name(name) {
             Ok(election) => self.driver.clone().observe_candidates(election),

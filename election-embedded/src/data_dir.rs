@@ -91,7 +91,7 @@ impl RealDirectory {
         fs::create_dir_all(path)?;
         new.into_iter().try_for_each(sync_name)?;
         let lock = File::create(path.join("lock"))?;
-        fs4::FileExt::try_lock(&lock)?;
+        lock.try_lock()?;
         Ok(Self { path: path.into(), _lock: lock })
     }
 }

@@ -14,7 +14,7 @@ use election_core::{ElectionName, Error, ErrorKind, FencingToken, Operation, Res
 /// | none | any | execute [`postgres_sql`](Self::postgres_sql) | Postgres |
 /// | `sqlite` | `rusqlite`, from 0.32 on | `SqlFence::new(&tx)` | SQLite |
 /// | `tokio-postgres` | `tokio-postgres` 0.7 | `SqlFence::new(&tx)` | Postgres |
-/// | `sqlx` | `sqlx` 0.9 (Rust 1.94) | `SqlFence::new(&mut tx)` | Postgres, SQLite |
+/// | `sqlx` | `sqlx` 0.9 | `SqlFence::new(&mut tx)` | Postgres, SQLite |
 ///
 /// Create the table once, with [`CREATE_TABLE`](Self::CREATE_TABLE). Then begin every transaction of a leader with
 /// `check_token`, and roll back if that fails.

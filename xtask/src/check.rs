@@ -12,7 +12,6 @@ use crate::{
     machine::{self, Provided},
     mutants,
     run::{Run, on_path},
-    rust_version,
     steps::Steps,
 };
 
@@ -26,7 +25,6 @@ pub(crate) fn all(steps: &mut Steps, long: bool) {
     steps.run("the guide's code matches the examples", guide::check);
     steps.run("markers of the generated comparison", crate::compare::check);
     steps.run("dependencies", dependencies::check);
-    steps.run("minimum Rust version", rust_version::check_lock_file);
     steps.run("the mutants apply", mutants::update_copy);
     steps.run("every test binary has a suite", crate::test::check);
     let mut provided = Provided::default();

@@ -99,10 +99,6 @@ pub(crate) enum Task {
     ///
     /// Covers every backend and feature. Adds missing targets with rustup, and builds in target/platforms.
     Platforms(PlatformsArguments),
-    /// Compile each feature, the demo and `elect` with the oldest Rust version that they support
-    ///
-    /// The compilers come from conda-forge, which needs `micromamba`. Builds in target/rust-version.
-    RustVersion,
     /// Check licences, bans and sources of all dependencies (installs cargo-deny when missing)
     Deny,
 }

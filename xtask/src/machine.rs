@@ -2,7 +2,7 @@
 
 mod apt;
 pub(crate) mod cargo_fuzz;
-pub(crate) mod conda;
+mod conda;
 mod kubernetes;
 pub(crate) mod needs;
 mod peers;

@@ -16,7 +16,6 @@ mod picture;
 mod platforms;
 mod run;
 mod runner;
-mod rust_version;
 mod steps;
 mod test;
 
@@ -60,7 +59,6 @@ fn perform(task: Task) -> Result<ExitCode> {
         Task::Crates => steps.run("a dry run of publishing", package::crates),
         Task::Picture => steps.run("picture", picture::all),
         Task::Platforms(arguments) => platforms::all(&mut steps, &arguments),
-        Task::RustVersion => rust_version::build(&mut steps)?,
         Task::Deny => steps.run("licences, bans, sources", check::deny),
     }
     steps.finish().map(|()| ExitCode::SUCCESS)

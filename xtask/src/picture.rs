@@ -52,7 +52,7 @@ fn draw(output: &str) -> Result<String> {
     let shown = [&[command.as_str()], &lines[..shutdown + 3], &["    …"], &lines[end..]].concat();
     let colour =
         |line: &str| COLOURS.iter().find(|(words, _)| line.contains(words)).map_or("#e8e6e1", |it| it.1);
-    let lines: Vec<_> = shown.into_iter().map(|line| (line, colour(line))).collect();
+    let lines: Vec<_> = shown.into_iter().map(|line| (line.to_owned(), colour(line))).collect();
     Ok(Environment::new().render_str(TEMPLATE, context! { lines })?)
 }
 

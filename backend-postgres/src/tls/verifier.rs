@@ -41,7 +41,7 @@ impl Verifier {
         algorithms: WebPkiSupportedAlgorithms,
     ) -> Self {
         let anchors = roots.iter().flatten().filter_map(|root| {
-            let validity = parse(root).ok().map(|root| root.tbs_certificate.validity);
+            let validity = parse(root).ok().map(|root| *root.tbs_certificate().validity());
             Some((webpki::anchor_from_trusted_cert(root).ok()?.to_owned(), validity))
         });
         Self { anchors: anchors.collect(), roots, checks_name, algorithms }
@@ -58,9 +58,9 @@ impl Verifier {
 
     /// Returns whether `certificate` is signed directly by a root without name constraints.
     fn is_signed_by_root(&self, certificate: &Certificate, anchors: &RootCertStore) -> der::Result<bool> {
-        let signed = certificate.tbs_certificate.to_der()?;
-        let issuer = certificate.tbs_certificate.issuer.to_der()?;
-        let signature = certificate.signature.raw_bytes();
+        let signed = certificate.tbs_certificate().to_der()?;
+        let issuer = certificate.tbs_certificate().issuer().to_der()?;
+        let signature = certificate.signature().raw_bytes();
         Ok(anchors.roots.iter().any(|root| {
             root.name_constraints.is_none()
                 && issuer.ends_with(&root.subject)
@@ -71,8 +71,10 @@ impl Verifier {
     /// Returns whether any CA may have name constraints. Constraints are enforced only for subject alternative
     /// names, so the common name cannot be trusted in that case.
     fn has_name_constraints(&self, intermediates: &[CertificateDer<'_>]) -> bool {
-        let is_free =
-            |der| parse(der).is_ok_and(|it| matches!(it.tbs_certificate.get::<NameConstraints>(), Ok(None)));
+        let is_free = |der| {
+            parse(der)
+                .is_ok_and(|it| matches!(it.tbs_certificate().get_extension::<NameConstraints>(), Ok(None)))
+        };
         self.anchors.iter().any(|(root, _)| root.name_constraints.is_some())
             || !intermediates.iter().all(is_free)
     }
@@ -89,11 +91,11 @@ impl ServerCertVerifier for Verifier {
     ) -> Result<ServerCertVerified, Error> {
         let Some(roots) = &self.roots else { return Ok(ServerCertVerified::assertion()) };
         let certificate = parse(end_entity)?;
-        let contents = &certificate.tbs_certificate;
-        check_dates(&contents.validity, now)?;
+        let contents = certificate.tbs_certificate();
+        check_dates(contents.validity(), now)?;
         let anchors = self.anchors_at(now);
-        let is_root = contents.issuer == contents.subject && roots.iter().any(|root| root == end_entity);
-        let is_old = contents.version == Version::V1;
+        let is_root = contents.issuer() == contents.subject() && roots.iter().any(|root| root == end_entity);
+        let is_old = contents.version() == Version::V1;
         if !(is_root || is_old && self.is_signed_by_root(&certificate, &anchors).map_err(malformed)?) {
             let parsed = ParsedCertificate::try_from(end_entity)?;
             verify_server_cert_signed_by_trust_anchor(
@@ -149,7 +151,7 @@ impl ServerCertVerifier for Verifier {
 pub(super) fn public_key(
     certificate: &CertificateDer<'_>,
 ) -> Result<SubjectPublicKeyInfoDer<'static>, Error> {
-    Ok(parse(certificate)?.tbs_certificate.subject_public_key_info.to_der().map_err(malformed)?.into())
+    Ok(parse(certificate)?.tbs_certificate().subject_public_key_info().to_der().map_err(malformed)?.into())
 }
 
 fn parse(certificate: &CertificateDer<'_>) -> Result<Certificate, Error> {
@@ -185,7 +187,7 @@ fn is_signed(
 /// type as `server` (DNS name or IP address), the result includes the common name.
 fn names(contents: &TbsCertificate, server: &ServerName<'_>, may_add: bool) -> der::Result<Vec<String>> {
     let (mut names, mut addresses) = (Vec::new(), Vec::new());
-    for name in contents.get::<SubjectAltName>()?.into_iter().flat_map(|(_, names)| names.0) {
+    for name in contents.get_extension::<SubjectAltName>()?.into_iter().flat_map(|(_, names)| names.0) {
         match name {
             GeneralName::DnsName(name) => names.push(name.to_string()),
             GeneralName::IpAddress(bytes) => {
@@ -198,8 +200,7 @@ fn names(contents: &TbsCertificate, server: &ServerName<'_>, may_add: bool) -> d
     }
     let of_its_kind = if matches!(server, ServerName::IpAddress(_)) { &addresses } else { &names };
     if may_add && of_its_kind.is_empty() {
-        let common =
-            contents.subject.0.iter().flat_map(|part| part.0.iter()).find(|it| it.oid == COMMON_NAME);
+        let common = contents.subject().iter().find(|it| it.oid == COMMON_NAME);
         names.extend(common.map(|name| String::from_utf8_lossy(name.value.value()).into_owned()));
     }
     Ok([names, addresses].concat())

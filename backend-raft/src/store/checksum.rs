@@ -14,7 +14,7 @@ const CAPACITY: usize = 128;
 pub(crate) fn encode<T: Serialize>(value: &T) -> io::Result<Vec<u8>> {
     let mut record = Vec::with_capacity(CAPACITY);
     record.extend([0; CHECKSUM]);
-    let mut record = postcard::to_extend(value, record).map_err(io::Error::other)?;
+    postcard::to_extend(value, &mut record).map_err(io::Error::other)?;
     let sum = crc32fast::hash(&record[CHECKSUM..]);
     record[..CHECKSUM].copy_from_slice(&sum.to_be_bytes());
     Ok(record)
@@ -28,7 +28,7 @@ pub(crate) fn decode<T: DeserializeOwned>(record: &[u8]) -> io::Result<T> {
     if !matches {
         return Err(damaged("its checksum does not match"));
     }
-    postcard::from_bytes(body).map_err(|error| damaged(&error.to_string()))
+    postcard::from_bytes(body).map_err(|error| damaged(&format!("{error:?}")))
 }
 
 #[cfg(test)]

@@ -102,7 +102,7 @@ pub(crate) enum Down {
 
 /// Encodes `message` as a length-prefixed frame.
 pub(crate) fn frame(message: &impl Serialize) -> Vec<u8> {
-    let message = postcard::to_stdvec(message).unwrap();
+    let message = postcard::to_vec(message).unwrap();
     let mut frame = u32::try_from(message.len()).unwrap().to_be_bytes().to_vec();
     frame.extend(message);
     frame
@@ -151,6 +151,7 @@ pub(crate) async fn connect_from(from: [u8; 4], to: &str) -> io::Result<TcpStrea
 
 /// The first message of a TLS handshake.
 pub(crate) fn client_hello() -> Vec<u8> {
+    #[expect(deprecated, reason = "ring is still our default provider: see SECURITY.md")]
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()
@@ -171,6 +172,7 @@ pub(crate) async fn tls(
 ) -> io::Result<TlsStream<TcpStream>> {
     let mut roots = RootCertStore::empty();
     roots.add(CertificateDer::from_pem_file(ca).unwrap()).unwrap();
+    #[expect(deprecated, reason = "ring is still our default provider: see SECURITY.md")]
     let config = ClientConfig::builder_with_provider(Arc::new(ring::default_provider()))
         .with_safe_default_protocol_versions()
         .unwrap()

@@ -93,7 +93,7 @@ impl CheckpointSocket {
                 Ok(received) => received,
                 Err(error) => {
                     tracing::warn!(%error, "cannot receive requests from `elect checkpoint`");
-                    return pending().await;
+                    pending::<!>().await;
                 }
             };
             if length == 0 {

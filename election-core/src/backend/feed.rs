@@ -90,7 +90,6 @@ impl LeaderFeed {
     }
 
     /// Creates a standalone feed, which belongs to no coordinator, and the stream of its only observer.
-    #[must_use]
     pub fn with_observer() -> (Self, LeaderEvents) {
         let (feed, shared) = Self::new(None);
         let events = unfold(Observer::new(shared), |mut observer| async {

@@ -57,7 +57,7 @@ pub(super) async fn campaign_and_yield<B: Backend>(
         }
         let (behind, is_behind) = oneshot::channel();
         let requeue = async {
-            let Ok(negotiator): Result<Negotiator<B>, _> = is_behind.await else { return pending().await };
+            let Ok(negotiator): Result<Negotiator<B>, _> = is_behind.await else { pending().await };
             let since = *since.get_or_insert_with(Instant::now);
             // Boxed, to keep the campaign's future small in the common case where it does not have to wait.
             tokio::select! {
@@ -198,7 +198,7 @@ impl<B: Backend> Campaign<B> {
 /// Updates the record of a waiting candidate whenever its [value](crate::recipe::CandidateExt::with_values)
 /// changes.
 async fn follow_values<B: Backend>(candidacy: &Candidacy<B>, candidate: &Candidate) -> Infallible {
-    let Some(mut values) = candidate.values() else { return pending().await };
+    let Some(mut values) = candidate.values() else { pending().await };
     // `None` after a write whose outcome is unknown.
     let mut written = Some(candidate.value().clone());
     let mut backoff = Backoff::default();

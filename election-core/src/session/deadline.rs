@@ -217,12 +217,13 @@ impl SessionState {
 
     /// Ends the session. If it has already ended, the earlier reason is kept.
     pub fn end(&self, loss: Loss) {
-        let ended = self.deadline.fetch_update(Ordering::SeqCst, Ordering::SeqCst, |seen| {
-            match Loss::from_code(seen) {
-                Some(_) => None,
-                None => Some(loss.code()),
-            }
-        });
+        let ended =
+            self.deadline.try_update(Ordering::SeqCst, Ordering::SeqCst, |seen| {
+                match Loss::from_code(seen) {
+                    Some(_) => None,
+                    None => Some(loss.code()),
+                }
+            });
         if ended.is_ok() {
             self.changed.notify_waiters();
         }

@@ -49,7 +49,7 @@ impl<'a> StopTimeout<'a> {
     }
 
     async fn run(&mut self, leadership: &PublishedLeadership, fault: &str, remedy: &str) -> Infallible {
-        let Some(Awaited(worker)) = self.0 else { return pending().await };
+        let Some(Awaited(worker)) = self.0 else { pending().await };
         let (handle, began) = (leadership.handle(), Instant::now());
         let timeout = async {
             sleep(STOP_TIMEOUT).await;

@@ -167,7 +167,7 @@ impl Record {
     /// in the queue, but the group does not report the predecessor.
     async fn log_leaders(&self) -> Infallible {
         sleep(LOG_AFTER).await;
-        let Ok(_permit) = self.campaigns.logged_waiters.try_acquire() else { return pending().await };
+        let Ok(_permit) = self.campaigns.logged_waiters.try_acquire() else { pending().await };
         let election = self.election.as_str();
         loop {
             let request = Request::Observe { election: election.into() };

@@ -6,7 +6,6 @@ use std::time::Duration;
 use bytes::{BufMut, Bytes, BytesMut};
 use election_core::backend::align_nearest;
 use futures::StreamExt;
-use postcard::ser_flavors::Size;
 use serde::Serialize;
 use serde::de::DeserializeOwned;
 use tokio::io::{AsyncReadExt, AsyncWriteExt, ReadHalf, WriteHalf};
@@ -40,12 +39,12 @@ pub(crate) fn invalid(why: impl Into<String>) -> io::Error {
 
 /// Decodes a message from the start of a frame.
 pub(crate) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
-    postcard::from_bytes(frame).map_err(|error| invalid(format!("malformed message: {error}")))
+    postcard::from_bytes(frame).map_err(|error| invalid(format!("malformed message: {error:?}")))
 }
 
 /// Returns the length of a message's frame, without encoding the message.
 pub(crate) fn length(message: &impl Serialize) -> io::Result<usize> {
-    let length = postcard::serialize_with_flavor(message, Size::default()).map_err(io::Error::other)?;
+    let length = postcard::serialized_size(message).map_err(io::Error::other)?;
     Ok(HEADER + length)
 }
 
@@ -54,7 +53,8 @@ pub(crate) fn encode(message: &impl Serialize) -> io::Result<Bytes> {
     let length = length(message)?;
     let mut frame = Vec::with_capacity(length);
     frame.put_u32(u32::try_from(length - HEADER).map_err(io::Error::other)?);
-    Ok(postcard::to_extend(message, frame).map_err(io::Error::other)?.into())
+    postcard::to_extend(message, &mut frame).map_err(io::Error::other)?;
+    Ok(frame.into())
 }
 
 /// Splits a socket. The reader rejects frames longer than `max_length` without buffering them.

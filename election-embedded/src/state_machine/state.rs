@@ -5,6 +5,7 @@
 //! that a session has expired.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::io;
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -162,16 +163,15 @@ impl Queue {
 
 impl State {
     /// Encodes a snapshot.
-    pub fn encode(&self) -> postcard::Result<Vec<u8>> {
-        postcard::to_stdvec(self)
+    pub fn encode(&self) -> io::Result<Vec<u8>> {
+        postcard::to_vec(self).map_err(io::Error::other)
     }
 
     /// Decodes a snapshot.
-    pub fn decode(snapshot: &[u8]) -> postcard::Result<Self> {
-        let (mut state, rest) = postcard::take_from_bytes::<Self>(snapshot)?;
-        if !rest.is_empty() {
-            return Err(postcard::Error::DeserializeBadEncoding);
-        }
+    pub fn decode(snapshot: &[u8]) -> io::Result<Self> {
+        let malformed =
+            |error| io::Error::new(io::ErrorKind::InvalidData, format!("malformed snapshot: {error:?}"));
+        let mut state: Self = postcard::from_bytes_exact(snapshot).map_err(malformed)?;
         state.checkpoints.charge(&mut state.quotas);
         for session in state.sessions.values() {
             state.quotas.add_session(session.client());

@@ -25,7 +25,7 @@ pub struct Kind {
 
 /// Returns the encodings of `samples` together with their type's decoder.
 pub fn messages<T: Serialize + DeserializeOwned>(name: &'static str, samples: Vec<T>) -> Kind {
-    let samples = samples.iter().map(|sample| postcard::to_stdvec(sample).unwrap()).collect();
+    let samples = samples.iter().map(|sample| postcard::to_vec(sample).unwrap()).collect();
     let decode = |bytes: &[u8]| frames::decode::<T>(bytes).map(drop).map_err(|error| error.to_string());
     Kind { name, samples, decode, checked: false }
 }

@@ -63,9 +63,9 @@ impl Format {
         let (name, variants) = shape;
         let mut missing = variants.to_vec();
         for sample in samples {
-            let bytes = postcard::to_stdvec(sample).unwrap();
+            let bytes = postcard::to_vec(sample).unwrap();
             let again: T = frames::decode(&bytes).unwrap();
-            assert_eq!(postcard::to_stdvec(&again).unwrap(), bytes, "{name}");
+            assert_eq!(postcard::to_vec(&again).unwrap(), bytes, "{name}");
             // An encoding starts with the variant's index, which fits in one byte for all our types.
             let variant = bytes.first().and_then(|index| variants.get(usize::from(*index)));
             missing.retain(|other| Some(other) != variant);

@@ -112,7 +112,7 @@ fn sample_log() -> Vec<Command> {
 pub fn seeds() -> Vec<Vec<u8>> {
     let mut seeds: Vec<Vec<u8>> = vec![
         messages::client_messages().iter().flat_map(frames::frame).collect(),
-        sample_log().iter().flat_map(|command| postcard::to_stdvec(command).unwrap()).collect(),
+        sample_log().iter().flat_map(|command| postcard::to_vec(command).unwrap()).collect(),
     ];
     for (folder, name) in
         [("election-embedded", "protocol"), ("backend-raft", "raft"), ("backend-paxos", "paxos")]

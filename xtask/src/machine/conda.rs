@@ -34,19 +34,6 @@ impl Server {
     }
 }
 
-/// Installs a version of Rust unless it is cached, and returns its folder.
-pub(crate) fn rust(version: &str) -> Result<PathBuf> {
-    let folder = cache(&format!("rust-{version}"))?;
-    if !folder.join("bin/cargo").is_file() {
-        ensure!(
-            on_path("micromamba").is_some(),
-            "install micromamba, which gets Rust {version} from conda-forge"
-        );
-        install(&[&format!("rust={version}")], &folder)?;
-    }
-    Ok(folder)
-}
-
 pub(super) fn cache(name: &str) -> Result<PathBuf> {
     let cache = env::var_os("XDG_CACHE_HOME").filter(|folder| !folder.is_empty()).map(PathBuf::from);
     let cache = cache.or_else(|| Some(env::home_dir()?.join(".cache")));

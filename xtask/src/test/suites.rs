@@ -261,7 +261,6 @@ const COMMANDS: &[(&str, &str)] = &[
     ("xtask fuzz", "fuzzes the embedded protocol, the URL parsers and job state, for five minutes each"),
     ("xtask check --all", "lints each feature alone, runs rustdoc, and compiles mutants"),
     ("xtask platforms", "type-checks for macOS and Windows; `--wine` runs the Windows tests"),
-    ("xtask rust-version", "compiles each feature with the oldest Rust version that it supports"),
     ("xtask crates", "checks that each published crate builds from its package (`cargo publish --dry-run`)"),
     ("test", "tests the default features, and the errors for a backend that is not compiled in"),
 ];

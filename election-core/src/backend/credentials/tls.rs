@@ -12,7 +12,7 @@ use crate::error::{Error, ErrorExt, Result};
 
 /// The providers that the application has enabled through Cargo features. ring has priority, as in sqlx and
 /// tonic.
-#[allow(deprecated)] // Later releases of rustls discourage ring: see SECURITY.md.
+#[allow(deprecated)] // rustls discourages ring: see SECURITY.md.
 const NAMED: &[fn() -> CryptoProvider] = &[
     #[cfg(feature = "tls-ring")]
     rustls::crypto::ring::default_provider,

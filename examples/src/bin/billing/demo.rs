@@ -202,7 +202,7 @@ impl<'a> Demo<'a> {
             self.replicas[leader].process.logs_after_fault("telling the work to stop").await?;
         }
         let injected = Instant::now();
-        let in_progress = Some(charge).filter(|_| finishes == Finishes::AfterFailover);
+        let in_progress = (finishes == Finishes::AfterFailover).then_some(charge);
 
         let request = self.next_request(Some(&name)).await?;
         let took = injected.elapsed();

@@ -259,7 +259,7 @@ impl Model for KubernetesRenewal {
             Action::Tick => state.tick(),
             Action::StepClock => state.expires_in = 0,
             Action::Join | Action::Delete => {
-                state.renewed = Some(state.held()?).filter(|_| action == Action::Join);
+                state.renewed = (action == Action::Join).then_some(state.held()?);
                 state.new_version();
             }
             Action::Ask | Action::Snapshot | Action::Receive | Action::SendSwap | Action::Swap => {

@@ -70,6 +70,7 @@ impl Access {
     /// When the certificates cannot be read.
     pub fn client(&self) -> Result<kube::Client> {
         // With all features rustls has two providers, and chooses none by itself.
+        #[expect(deprecated, reason = "ring is still our default provider: see SECURITY.md")]
         let _ = ring::default_provider().install_default();
         let mut config = kube::Config::new(format!("https://{}", self.endpoint).parse()?);
         config.default_namespace.clone_from(&self.namespace);

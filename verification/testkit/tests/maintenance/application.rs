@@ -74,6 +74,7 @@ async fn lead(election: String, leadership: LeadershipHandle) -> Result<()> {
 #[ignore = "the entry point of a child process"]
 async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_ansi(false).init();
+    #[expect(deprecated, reason = "ring is still our default provider: see SECURITY.md")]
     let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
     let coordinator = election::connect(&env::var("APPLICATION_URL")?).await?;
     let workers = [
