@@ -8,7 +8,6 @@
 //! - Otherwise only the predecessor's key is watched, because a wider watch would cause needless wake-ups. Its
 //!   deletion is followed by one read.
 
-use std::convert::Infallible;
 use std::ops::ControlFlow::{self, Break, Continue};
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::{Arc, OnceLock};
@@ -297,7 +296,7 @@ impl OwnKey {
             let deleted_at = log_waiting(self.election.as_str(), id, token, async {
                 tokio::select! {
                     deleted_at = self.wait_for_deletion(&ahead, revision) => deleted_at,
-                    never = self.warn_if_unleased(&ahead) => match never {},
+                    never = self.warn_if_unleased(&ahead) => never,
                 }
             });
             let deleted_at = deleted_at.await?;
@@ -333,7 +332,7 @@ impl OwnKey {
     /// Warns periodically if the predecessor has no lease, because such a record never expires and blocks the
     /// election until it is deleted. Overwriting a record by hand detaches it from its lease. If the owner is
     /// alive, its next renewal reattaches the record.
-    async fn warn_if_unleased(&self, ahead: &Predecessor) -> Infallible {
+    async fn warn_if_unleased(&self, ahead: &Predecessor) -> ! {
         loop {
             sleep(LEASE_CHECK_INTERVAL).await;
             let servers = &self.etcd.servers;

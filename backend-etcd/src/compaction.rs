@@ -5,7 +5,6 @@
 //! read, and estimate their age from the current write rate. A burst of writes makes the history look older than it is,
 //! and some clusters keep days of history on purpose. [`tolerated_age`] therefore also considers the database's size.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use election_core::{ElectionName, Operation, Result};
@@ -17,7 +16,7 @@ use crate::shared::Etcd;
 use crate::{error, record, servers};
 
 const MINUTE: Duration = Duration::from_secs(60);
-const HOUR: Duration = Duration::from_secs(60 * 60);
+const HOUR: Duration = Duration::from_hours(1);
 const MIB: i64 = 1 << 20;
 
 /// The delay before a session's first compaction check. Short-lived sessions end earlier, and so cost no
@@ -32,7 +31,7 @@ const SAMPLES: u32 = 10;
 
 /// Periodically checks whether the cluster compacts its history, and logs a warning if it does not.
 /// `election` returns one of the session's elections to read. A check is skipped if there is none.
-pub(crate) async fn monitor(etcd: &Etcd, election: impl Fn() -> Option<ElectionName>) -> Infallible {
+pub(crate) async fn monitor(etcd: &Etcd, election: impl Fn() -> Option<ElectionName>) -> ! {
     sleep(FIRST_CHECK).await;
     loop {
         let mut pause = 10 * MINUTE;

@@ -6,7 +6,6 @@
 //! put, so requests to different records do not overwrite each other. The mailbox key is attached to the
 //! sender's lease, and is deleted at the sender's next renewal.
 
-use std::convert::Infallible;
 use std::fmt;
 use std::sync::atomic::Ordering::Relaxed;
 
@@ -78,12 +77,7 @@ pub(crate) async fn send(etcd: &Etcd, lease: i64, to: &str, request: &str) -> Re
 
 /// Watches the mailbox from revision `from`, and calls `deliver` for each request. The arguments are the
 /// create revision of the record that the request is addressed to, and the request's text.
-pub(crate) async fn receive(
-    etcd: &Etcd,
-    name: MailboxName,
-    mut from: i64,
-    deliver: impl Fn(i64, &str),
-) -> Infallible {
+pub(crate) async fn receive(etcd: &Etcd, name: MailboxName, mut from: i64, deliver: impl Fn(i64, &str)) -> ! {
     let prefix = prefix(etcd);
     loop {
         let (sender, mut events) = mpsc::unbounded_channel();

@@ -5,7 +5,6 @@
 //! because the watch may lag.
 
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -39,7 +38,7 @@ pub(crate) async fn follow(
     sessions: &Sessions<Etcd>,
     election: &ElectionName,
     feed: &mut LeaderFeed,
-) -> Result<Infallible> {
+) -> Result<!> {
     let newest_own_record = || newest_own_record(sessions);
     let mut watcher = ElectionWatcher::new(etcd, &newest_own_record, election);
     loop {

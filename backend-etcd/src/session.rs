@@ -18,7 +18,6 @@
 //!   registering it ([`Session::register`]). The old lease is not revoked before that.
 
 use std::collections::{BTreeMap, HashMap};
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
@@ -114,8 +113,8 @@ impl SessionService for Etcd {
         let newest_election = || session.record(session.newest()).map(|record| record.election.clone());
         let error = tokio::select! {
             error = self.servers.cluster.lost(session.cluster, Operation::Renew) => error,
-            never = compaction::monitor(self, newest_election) => match never {},
-            never = deliver_requests(self, session) => match never {},
+            never = compaction::monitor(self, newest_election) => never,
+            never = deliver_requests(self, session) => never,
         };
         tracing::error!(%error, "etcd: ending the session and its leaderships: a configured server now belongs to a different cluster");
         session.state.end(Loss::SessionExpired);
@@ -166,7 +165,7 @@ impl SessionService for Etcd {
 
 /// Delivers requests to step down or requeue to the session's candidates. The watch for these requests starts
 /// at the revision that created the session's first record.
-async fn deliver_requests(etcd: &Etcd, session: &Session) -> Infallible {
+async fn deliver_requests(etcd: &Etcd, session: &Session) -> ! {
     let mut first_record = session.first_record.subscribe();
     // Cannot fail: the session owns the sender.
     let from = first_record.wait_for(|created| *created > 0).await.map_or(0, |created| *created);

@@ -264,9 +264,7 @@ impl Contender {
     fn make_room(&self) {
         self.making_room.call_once(|| {
             let (backend, election, own) = (self.backend.clone(), self.election.clone(), self.record.clone());
-            self.duties
-                .lock()
-                .spawn(async move { match waiters::remove_dead(&backend, &election, &own).await {} });
+            self.duties.lock().spawn(async move { waiters::remove_dead(&backend, &election, &own).await });
         });
     }
 
@@ -337,7 +335,7 @@ impl Contender {
             biased;
             turn = turn => turn,
             error = self.backend.elections.refused() => Err(error),
-            never = waiters::remove_dead(&self.backend, &self.election, &self.record) => match never {},
+            never = waiters::remove_dead(&self.backend, &self.election, &self.record) => never,
         }
     }
 }
@@ -351,7 +349,7 @@ async fn lead(backend: Arc<Kubernetes>, session: Arc<Session>, election: Arc<Ele
         biased;
         _ = session.state.ended() => {}
         () = deposed => session.depose(record.serial),
-        never = waiters::remove_dead(&backend, &election, &record) => match never {},
+        never = waiters::remove_dead(&backend, &election, &record) => never,
     }
 }
 

@@ -9,7 +9,6 @@
 //! fails once its record is gone.
 
 use std::collections::BTreeSet;
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -26,7 +25,7 @@ use crate::shared::Kubernetes;
 use crate::timers::waiting;
 
 /// Checks the waiting candidates of other sessions twice per TTL, and removes those that have expired.
-pub(crate) async fn remove_dead(backend: &Kubernetes, election: &Election, own: &Record) -> Infallible {
+pub(crate) async fn remove_dead(backend: &Kubernetes, election: &Election, own: &Record) -> ! {
     let interval = own.ttl() / 2;
     loop {
         let lease = election.view().lease;

@@ -5,8 +5,6 @@
 //! link sizes its messages to the measured throughput, and sends keepalives on a second connection while a
 //! large message is in flight.
 
-use std::convert::Infallible;
-
 use election_core::clock::Instant;
 use election_embedded::network::{CallError, NodeClient};
 use election_embedded::state_machine::NodeId;
@@ -60,7 +58,7 @@ impl<'a> Link<'a> {
         let reply = tokio::select! {
             biased;
             reply = self.ctx.send_encoded(self.node, message) => reply,
-            never = self.keep_in_contact(), if bytes >= LARGE_BYTES && !self.has_failed => match never {},
+            never = self.keep_in_contact(), if bytes >= LARGE_BYTES && !self.has_failed => never,
         };
         self.has_failed = reply.is_err();
         let took = Instant::now().saturating_duration_since(sent);
@@ -73,7 +71,7 @@ impl<'a> Link<'a> {
     /// Sends keepalives on the second connection. A keepalive is a heartbeat for index 0. An acceptor votes
     /// only for its current index, which is never 0. So a keepalive keeps the acceptor following this
     /// proposer, but teaches it no batch and gets no vote.
-    async fn keep_in_contact(&self) -> Infallible {
+    async fn keep_in_contact(&self) -> ! {
         let heartbeat = Message::Paxos(Request::Heartbeat(self.ballot, Chosen::default()));
         loop {
             sleep(self.ctx.config.heartbeat).await;

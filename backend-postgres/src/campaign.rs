@@ -1,6 +1,5 @@
 //! [`Record`]: a row of `candidates`. It joins the queue, waits to be first, and is removed at the end.
 
-use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
@@ -83,7 +82,7 @@ impl Record {
         Ok(if status == Status::Leading { Joined::First(token) } else { Joined::Behind((token, polls)) })
     }
 
-    async fn log_predecessors(&self) -> Infallible {
+    async fn log_predecessors(&self) -> ! {
         let mut predecessor = self.predecessor.subscribe();
         loop {
             let ahead = predecessor.borrow_and_update().clone();
@@ -113,7 +112,7 @@ impl CandidateRecord for Record {
                 Ok(Status::Leading) => Ok(token),
                 _ => Err(Loss::Deposed.during(Operation::Campaign)),
             },
-            never = self.log_predecessors() => match never {},
+            never = self.log_predecessors() => never,
         }
     }
 

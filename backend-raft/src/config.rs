@@ -22,7 +22,7 @@ const SCHEMES: Schemes = Schemes { plain: BACKEND, tls: "rafts" };
 
 /// Upper limit for the election timeout. A larger value is probably in the wrong unit, and could overflow
 /// openraft's arithmetic.
-const MAX_ELECTION: Duration = Duration::from_secs(3600);
+const MAX_ELECTION: Duration = Duration::from_hours(1);
 
 /// The settings of a member or client of a Raft group. Parse them from a URL, deserialise them from a URL or a map of
 /// its parameters, or set the fields of `Config::default()`.

@@ -124,7 +124,7 @@ impl AsyncRuntime for BootRuntime {
         if remaining.is_zero() || is_short && SKIPPED.replace(Some(deadline)) != Some(deadline) {
             // Use a deadline far in the past, because tokio's timer compares deadlines with a cached time.
             let now = tokio::time::Instant::now();
-            return tokio::time::sleep_until(now.checked_sub(Duration::from_secs(3600)).unwrap_or(now));
+            return tokio::time::sleep_until(now.checked_sub(Duration::from_hours(1)).unwrap_or(now));
         }
         TokioRuntime::sleep(remaining)
     }

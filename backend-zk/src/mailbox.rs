@@ -7,7 +7,6 @@
 //! receiver needs neither a read nor a permission, and nothing is left to clean up. A request to a
 //! disconnected session is lost.
 
-use std::convert::Infallible;
 use std::future::pending;
 
 use election_core::{Error, Operation, Result};
@@ -57,7 +56,7 @@ pub(crate) async fn send(client: &zk::Client, root: &str, to: &str, request: &st
 }
 
 /// Delivers the requests that arrive for the records of the client's session.
-pub(crate) async fn receive(client: &zk::Client, root: &str, records: &OwnRecords) -> Infallible {
+pub(crate) async fn receive(client: &zk::Client, root: &str, records: &OwnRecords) -> ! {
     let mailbox = path(root, client.session_id().0);
     // Keep the old watcher until the next watch is set. Dropping the only watcher sends a request to remove
     // the watch, which must not overlap with the request to set it: see `WatchBudget::path_lock`.
@@ -167,7 +166,7 @@ mod tests {
             anyhow::Ok(())
         };
         tokio::select! {
-            never = receive(&client, "/election", &records) => match never {},
+            never = receive(&client, "/election", &records) => never,
             sent = sending => sent?,
         }
         assert_eq!(admin.client().count_descendants_number("/chroot/election/.sessions").await?, 0);

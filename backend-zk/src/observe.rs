@@ -6,7 +6,6 @@
 //! `resend_watches` omits them), and events during the gap would be lost anyway (ZOOKEEPER-4698).
 
 use std::collections::HashSet;
-use std::convert::Infallible;
 use std::sync::atomic::Ordering;
 
 use election_core::backend::{LeaderFeed, ReadTicket, Sessions};
@@ -49,7 +48,7 @@ pub(crate) async fn follow(
         biased;
         // Return as soon as the session ends, because our reference would delay closing it.
         loss = session.state.ended() => Err(loss.during(Operation::Observe)),
-        failed = watcher.follow(feed) => failed.map(|never| match never {}),
+        failed = watcher.follow(feed) => failed.map(|never| never),
     }
 }
 
@@ -96,7 +95,7 @@ struct Queue {
 
 impl ElectionWatcher<'_> {
     /// Follows the election across reconnects. The watch permit and `newest` are kept for the whole session.
-    async fn follow(&mut self, feed: &mut LeaderFeed) -> Result<Infallible> {
+    async fn follow(&mut self, feed: &mut LeaderFeed) -> Result<!> {
         let Self { session, .. } = *self;
         let mut states = session.client.state_watcher();
         // Held for the whole session, because the client keeps the watch while it is disconnected.
@@ -129,11 +128,7 @@ impl ElectionWatcher<'_> {
         }
     }
 
-    async fn follow_connection(
-        &mut self,
-        feed: &mut LeaderFeed,
-        backoff: &mut Backoff,
-    ) -> Result<Infallible, Stop> {
+    async fn follow_connection(&mut self, feed: &mut LeaderFeed, backoff: &mut Backoff) -> Result<!, Stop> {
         let Self { session, election, .. } = *self;
         let permit = session.observing.acquire(self.config.session.timeout).await;
         let permit = permit.map_err(|_| Stop::Disconnected)?;

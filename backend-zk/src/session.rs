@@ -59,7 +59,7 @@ pub(crate) async fn watch(session: &Arc<Session>, foreign: impl Future<Output = 
                 );
                 return session.state.end(Loss::SessionExpired);
             }
-            never = &mut requests => match never {},
+            never = &mut requests => never,
             state = states.changed() => match state {
                 zk::SessionState::SyncConnected => drop(tokio::spawn(session.clone().remove_stale_records())),
                 state if state.is_terminated() => return session.state.end(Loss::SessionExpired),

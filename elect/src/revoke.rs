@@ -104,7 +104,7 @@ impl Revoke {
         let code = tokio::select! {
             biased;
             code = supervise(&mut children, signals) => code,
-            never = files.watch(Proof::NoChildren(&bystanders)) => match never {},
+            never = files.watch(Proof::NoChildren(&bystanders)) => never,
         };
         let was_stopped =
             [Signal::INT, Signal::TERM].map(|signal| 128 + signal.as_raw()).contains(&code.into());

@@ -5,7 +5,7 @@ mod connections;
 mod http;
 mod tracker;
 
-use std::{convert::Infallible, sync::Arc, time::Duration};
+use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
 use clap::Args;
@@ -134,7 +134,7 @@ async fn shutdown_or(shutdown: impl Future<Output = ()>, failed: &watch::Sender<
 
 /// Runs the recorder's upkeep. Otherwise a Raft member's histogram samples accumulate until `/metrics` is
 /// scraped.
-async fn keep_up(metrics: PrometheusHandle) -> Infallible {
+async fn keep_up(metrics: PrometheusHandle) -> ! {
     loop {
         tokio::time::sleep(Duration::from_secs(5)).await;
         metrics.run_upkeep();

@@ -218,7 +218,7 @@ mod tests {
             (Duration::from_millis(1_449), "1.4s"),
             (Duration::from_millis(9_999), "9.9s"),
             (Duration::from_millis(61_900), "61s"),
-            (Duration::from_secs(3_600), "3600s"),
+            (Duration::from_hours(1), "3600s"),
         ] {
             assert_eq!(format!("{:?}", rounded(exact)), shown, "{exact:?}");
         }

@@ -37,7 +37,7 @@ use tokio::time::Instant;
 /// The largest amount that is not declined, in cents.
 pub const CARD_LIMIT: i64 = 1_000_000;
 
-const KEY_LIFETIME: Duration = Duration::from_secs(24 * 3600);
+const KEY_LIFETIME: Duration = Duration::from_hours(24);
 
 /// How the provider behaves.
 #[derive(Debug, Clone, Copy)]

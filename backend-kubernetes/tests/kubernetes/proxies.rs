@@ -1,6 +1,5 @@
 //! `HTTPS_PROXY`, `NO_PROXY` and `proxy-url`, compared with `kubectl`.
 
-use std::convert::Infallible;
 use std::fs;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -102,12 +101,12 @@ async fn run(mut command: Command, admin: &Access, host: &str, settings: &[(&str
     let used = AtomicBool::new(false);
     tokio::select! {
         error = failure(command) => Ok(Outcome { error: error?, used_proxy: used.load(Ordering::SeqCst) }),
-        failed = serve(listener, &server, &used) => match failed? {},
+        failed = serve(listener, &server, &used) => failed?,
     }
 }
 
 /// Runs an HTTP and SOCKS5 proxy that connects every client with the right password to `server`.
-async fn serve(listener: TcpListener, server: &str, used: &AtomicBool) -> Result<Infallible> {
+async fn serve(listener: TcpListener, server: &str, used: &AtomicBool) -> Result<!> {
     let mut connections = JoinSet::new();
     loop {
         let mut client = BufReader::new(listener.accept().await?.0);

@@ -157,7 +157,7 @@ impl CredentialProvider for LastCredential {
         // store would then reject the request with a non-retryable error, although a later refresh
         // might succeed.
         let fresh =
-            match last.filter(|(_, fetched)| fetched.elapsed() < Duration::from_secs(4 * 60)) {
+            match last.filter(|(_, fetched)| fetched.elapsed() < Duration::from_mins(4)) {
                 None => source.get_credential().await?,
                 Some((last, _)) => {
                     // Spawn the refresh, so that a slow refresh continues and benefits a later request.

@@ -83,7 +83,7 @@ async fn the_last_credential_serves_while_its_refresh_fails_or_hangs() {
     for expected in ["0", "0", "0", "3"] {
         assert_eq!(provider.get_credential().await.unwrap().key_id, expected);
     }
-    tokio::time::sleep(std::time::Duration::from_secs(5 * 60)).await;
+    tokio::time::sleep(std::time::Duration::from_mins(5)).await;
     provider.get_credential().await.expect_err("the last one may have expired");
 }
 

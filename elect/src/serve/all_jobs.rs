@@ -2,7 +2,6 @@
 
 use std::{
     collections::{BTreeMap, BTreeSet},
-    convert::Infallible,
     future::pending,
     pin::pin,
     sync::Arc,
@@ -31,7 +30,7 @@ pub(super) async fn follow(
     coordinator: &Coordinator,
     refresh: Duration,
     served: &watch::Sender<Vec<Arc<Tracker>>>,
-) -> Result<Infallible> {
+) -> Result<!> {
     let track = async |tracker: Arc<Tracker>| {
         while let Err(error) = tracker.run(coordinator, refresh, pending()).await {
             tracing::error!(election = tracker.election(), error = %format!("{error:#}"), "cannot serve this election");

@@ -1,7 +1,7 @@
 //! Accepts connections for `elect serve`. Limits their number, so that untrusted clients can neither exhaust
 //! the file descriptors that the session needs nor lock out other clients.
 
-use std::{collections::VecDeque, convert::Infallible, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
 use axum::{Router, serve::Listener};
 use election_core::backend::should_log;
@@ -27,7 +27,7 @@ const REQUEST_WITHIN: Duration = Duration::from_secs(30);
 
 /// Serves `routes`. At the connection limit, a new connection replaces the oldest. Refusing new connections
 /// instead would let idle clients block health probes.
-pub(super) async fn serve(mut listener: TcpListener, routes: Router) -> Infallible {
+pub(super) async fn serve(mut listener: TcpListener, routes: Router) -> ! {
     // Use at most a quarter of the descriptors, because an embedded Raft or Paxos member uses up to half.
     let limit = MAX_CONNECTIONS.min(limits::open_files() / 4);
     let mut http = http1::Builder::new();

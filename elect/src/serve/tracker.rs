@@ -1,6 +1,6 @@
 //! Tracks the state of one election for `elect serve`.
 
-use std::{collections::VecDeque, convert::Infallible, time::Duration};
+use std::{collections::VecDeque, time::Duration};
 
 use anyhow::{Context, Result};
 use election::{Candidate, Coordinator, ElectionName, LeadershipHandle, clock, schedule::Counts};
@@ -181,8 +181,8 @@ impl Tracker {
             biased;
             () = stop => Ok(()),
             failed = self.watch_queue(coordinator) => failed.map(drop),
-            never = self.read_ticks(coordinator, refresh) => match never {},
-            never = self.follow_group(coordinator, refresh), if self.candidate.is_none() => match never {},
+            never = self.read_ticks(coordinator, refresh) => never,
+            never = self.follow_group(coordinator, refresh), if self.candidate.is_none() => never,
         }
     }
 
@@ -190,7 +190,7 @@ impl Tracker {
     ///
     /// Reports only candidate lists, never leader events. Lists are linearizable, so they arrive in order,
     /// whereas a list and an event could overtake each other. Restarting the watch produces a fresh list.
-    async fn watch_queue(&self, coordinator: &Coordinator) -> Result<Infallible> {
+    async fn watch_queue(&self, coordinator: &Coordinator) -> Result<!> {
         let mut states = state::follow(coordinator.elector(self.election())?);
         let watch = || coordinator.observe_candidates(self.election());
         let confirm = || coordinator.live_candidates(self.election()).boxed();
@@ -252,7 +252,7 @@ impl Tracker {
 
     /// Polls the scheduled job's progress, because a checkpoint cannot be watched. If the checkpoint has no
     /// schedule, the polling interval doubles up to a limit. A change of leader resets the interval.
-    async fn read_ticks(&self, coordinator: &Coordinator, refresh: Duration) -> Infallible {
+    async fn read_ticks(&self, coordinator: &Coordinator, refresh: Duration) -> ! {
         let token = |known: &Known| known.read.state.leader().map(|leader| leader.token);
         let mut changes = self.known.subscribe();
         let mut pause = refresh;
@@ -278,7 +278,7 @@ impl Tracker {
     /// Looks for a shard group with this name, but only while the election has no candidates and no job. An
     /// election in use therefore costs no extra requests. After an outage or a pause, the candidates are
     /// unknown, so the search stops and the known shard owners are discarded.
-    async fn follow_group(&self, coordinator: &Coordinator, refresh: Duration) -> Infallible {
+    async fn follow_group(&self, coordinator: &Coordinator, refresh: Duration) -> ! {
         let mut changes = self.known.subscribe();
         loop {
             let is_unused = |known: &Known| known.read.is_empty() && known.ticks.is_none();
@@ -286,7 +286,7 @@ impl Tracker {
             tokio::select! {
                 biased;
                 () = changes.wait_for(|known| !is_unused(known)).map(drop) => {}
-                never = self.read_shares(coordinator, refresh) => match never {},
+                never = self.read_shares(coordinator, refresh) => never,
             }
         }
     }
@@ -294,7 +294,7 @@ impl Tracker {
     /// Polls the shard owners, because watching them would need one watch per shard. Unlike `read_ticks`,
     /// this does not back off while it finds nothing, because no event in this election announces a new
     /// group.
-    async fn read_shares(&self, coordinator: &Coordinator, refresh: Duration) -> Infallible {
+    async fn read_shares(&self, coordinator: &Coordinator, refresh: Duration) -> ! {
         let read = async || {
             let group = find_group(coordinator, self.election()).await?;
             self.update(|known| known.is_group = group.is_some());
@@ -336,7 +336,7 @@ impl Tracker {
         }
     }
 
-    async fn lead(&self, leadership: LeadershipHandle) -> Result<(), Infallible> {
+    async fn lead(&self, leadership: LeadershipHandle) -> Result<(), !> {
         self.update(|known| known.own = Some(leadership.clone()));
         // Losing the leadership drops this future, so notify the subscribers on drop.
         let _ended = OnDrop(|| self.update(|_| {}));

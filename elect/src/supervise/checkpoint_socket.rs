@@ -7,7 +7,6 @@
 //! also bind the name after the supervisor has died, so each reply starts with a second secret.
 
 use std::{
-    convert::Infallible,
     env,
     fs::File,
     future::pending,
@@ -86,7 +85,7 @@ impl CheckpointSocket {
     }
 
     /// Answers requests one at a time, so that saves keep their order. `nudged` is called for each [`nudge`].
-    pub(super) async fn serve(&self, duty: Duty<'_>, nudged: impl Fn()) -> Infallible {
+    pub(super) async fn serve(&self, duty: Duty<'_>, nudged: impl Fn()) -> ! {
         let mut buffer = vec![0; LONGEST_DATAGRAM];
         loop {
             let (length, client) = match self.requests.recv_from(&mut buffer).await {

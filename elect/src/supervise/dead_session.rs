@@ -3,7 +3,6 @@
 use std::{
     cell::{Cell, RefCell},
     collections::HashMap,
-    convert::Infallible,
     env,
     fs::{self, File},
     os::unix::fs::MetadataExt,
@@ -133,7 +132,7 @@ impl SessionFiles {
     /// Monitors the session files while the service runs. If `proof` applies to a session's owner, keeps a
     /// connection open, so that the session can be ended quickly after a crash. Logs a warning if ending a
     /// session would not be possible. Cancel safe.
-    pub(crate) async fn watch(&self, proof: Proof<'_>) -> Infallible {
+    pub(crate) async fn watch(&self, proof: Proof<'_>) -> ! {
         let began = Instant::now();
         let mut warn_at = Some(began + APPEARS_WITHIN);
         let mut watched = HashMap::<u64, Watched>::new();

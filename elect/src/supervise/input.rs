@@ -2,7 +2,6 @@
 //! consumed, and succeed without doing its work.
 
 use std::{
-    convert::Infallible,
     ffi::OsString,
     fs,
     future::pending,
@@ -103,7 +102,7 @@ impl Input {
     }
 
     /// Copies the input to COMMAND while it runs. Dropping the future loses no data for the next run.
-    pub(super) async fn feed(&mut self, orders: &Orders) -> Infallible {
+    pub(super) async fn feed(&mut self, orders: &Orders) -> ! {
         if let Self::Stream(stream) = self
             && let Some(pipe) = stream.pipe.take()
         {

@@ -206,8 +206,8 @@ impl<'a> Supervisor<'a> {
         let watchdog = tokio::select! {
             biased;
             watchdog = supervise => watchdog,
-            never = saves => match never {},
-            never = &mut feed => match never {},
+            never = saves => never,
+            never = &mut feed => never,
         };
         let Running { mut ended, drain, deadline, last_deadline, .. } = running;
         // A watchdog that exits normally has no children left. If it was killed, its children are now ours.

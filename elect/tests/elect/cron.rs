@@ -1,7 +1,6 @@
 //! Tests of `elect cron`. The scheduling rules themselves are tested in the library.
 
 use std::{
-    convert::Infallible,
     fs,
     process::Command,
     time::{Duration, UNIX_EPOCH},
@@ -218,10 +217,10 @@ async fn status_names_a_tick_in_the_future_and_the_command_that_mends_it() -> Re
     let site = Site::any().await?;
     let election = site.election("e");
     let clock = WallClock::system();
-    clock.step_forward(Duration::from_secs(86_400));
+    clock.step_forward(Duration::from_hours(24));
     let coordinator = election::connect(&site.url()).await?;
     let job = Job::new(&coordinator, &election, "* * * * * *".parse()?)?.clock(clock).catch_up(1000);
-    let work = |_| async { Ok::<(), Infallible>(()) };
+    let work = |_| async { Ok::<(), !>(()) };
     job.candidate(Candidate::new("early")?).run_once(work).await?;
 
     let host = Running::start(&cron(&site, &[], "* * * * * *", "echo ran"))?;
@@ -468,7 +467,7 @@ async fn status_allows_for_a_timer_that_starts_the_job_late() -> Result<()> {
     clock.step_back(Duration::from_secs(1800));
     let coordinator = election::connect(&site.url()).await?;
     let job = Job::new(&coordinator, &election, "* * * * *".parse()?)?.clock(clock);
-    job.candidate(Candidate::new("timer")?).run_once(|_| async { Ok::<(), Infallible>(()) }).await?;
+    job.candidate(Candidate::new("timer")?).run_once(|_| async { Ok::<(), !>(()) }).await?;
     for (delay, code) in [("20m", 1), ("1h", 0)] {
         let status = finish(&site.elect(&["status", "--start-delay", delay, &election])).await?;
         assert!(status.code == Some(code) && status.stdout.contains("overdue") == (code == 1), "{status:?}");

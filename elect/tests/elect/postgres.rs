@@ -99,7 +99,7 @@ async fn the_log_and_the_status_name_a_transaction_that_keeps_the_next_leader_wa
 async fn own_client_process() -> Result<()> {
     let url = env::var("OWN_CLIENT_URL")?;
     let mut config = Config::default().with_client((url.parse::<tokio_postgres::Config>()?, NoTls));
-    (config.create, config.session.ttl) = (true, Duration::from_secs(3600));
+    (config.create, config.session.ttl) = (true, Duration::from_hours(1));
     let lead = async |election| {
         Coordinator::connect(config.clone()).await?.elector(election)?.campaign(Candidate::default()).await
     };

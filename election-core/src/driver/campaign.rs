@@ -6,7 +6,6 @@
 //! flight. A request that has been sent cannot be cancelled, so the task waits for the join's outcome before
 //! it removes the record.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::ops::ControlFlow;
 use std::sync::{Arc, Weak};
@@ -149,7 +148,7 @@ impl<B: Backend> Campaign<B> {
                 tokio::select! {
                     biased;
                     token = caller.unless_gone(state.campaign(record.wait(position))) => token?,
-                    never = follow_values(&candidacy, &self.candidate) => match never {},
+                    never = follow_values(&candidacy, &self.candidate) => never,
                 }
             }
         };
@@ -197,7 +196,7 @@ impl<B: Backend> Campaign<B> {
 
 /// Updates the record of a waiting candidate whenever its [value](crate::recipe::CandidateExt::with_values)
 /// changes.
-async fn follow_values<B: Backend>(candidacy: &Candidacy<B>, candidate: &Candidate) -> Infallible {
+async fn follow_values<B: Backend>(candidacy: &Candidacy<B>, candidate: &Candidate) -> ! {
     let Some(mut values) = candidate.values() else { pending().await };
     // `None` after a write whose outcome is unknown.
     let mut written = Some(candidate.value().clone());

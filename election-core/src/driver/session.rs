@@ -1,6 +1,5 @@
 //! The task that opens, renews and closes a coordinator's [`Sessions`], on any backend.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -204,8 +203,8 @@ impl<S: SessionService> SessionTask<S> {
             tokio::select! {
                 () = self.renew(session, last_answer) => {}
                 () = self.service.watch(session) => pending().await,
-                never = self.remove_ended_sessions(session) => match never {},
-                never = self.end_dead_sessions(session) => match never {},
+                never = self.remove_ended_sessions(session) => never,
+                never = self.end_dead_sessions(session) => never,
             }
         };
         let ended = async {
@@ -278,7 +277,7 @@ impl<S: SessionService> SessionTask<S> {
     /// Removes this process's sessions that ended during an outage. When the service recovers, it gives those
     /// sessions a full new TTL. Without this removal, each candidate would wait for that TTL behind its own
     /// old record.
-    async fn remove_ended_sessions(&self, current: &S::Session) -> Infallible {
+    async fn remove_ended_sessions(&self, current: &S::Session) -> ! {
         let mut unremoved = self.handles.unremoved.subscribe();
         while let Ok(handle) =
             unremoved.wait_for(|handles| !handles.is_empty()).await.map(|handles| handles[0].clone())
@@ -298,7 +297,7 @@ impl<S: SessionService> SessionTask<S> {
     }
 
     /// Ends the sessions that dead processes on this host have left in their lock files.
-    async fn end_dead_sessions(&self, current: &S::Session) -> Infallible {
+    async fn end_dead_sessions(&self, current: &S::Session) -> ! {
         let revoke = |handle: String| async move {
             let attempt = || self.service.revoke(current, &handle);
             let ended = Retry::forever().retry_if(Error::is_retryable).run(attempt).await;

@@ -1,7 +1,6 @@
 //! The requester's side of a leadership transfer. The candidates' side, and an overview, are in
 //! `yielding.rs`.
 
-use std::convert::Infallible;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -191,13 +190,13 @@ async fn confirm<B: Backend>(
         biased;
         () = pong => elected.as_leader().ok_or_else(|| target_gone(elected)),
         failed = ping => failed,
-        never = expire_dead_leaders(shared, election) => match never {},
+        never = expire_dead_leaders(shared, election) => never,
     }
 }
 
 /// Repeatedly checks that the leader is alive. If the service does not expire sessions itself, a dead leader
 /// stays listed until some process has timed out its session, and there may be no waiting candidate to do so.
-async fn expire_dead_leaders<B: Backend>(shared: &Arc<Shared<B>>, election: &ElectionName) -> Infallible {
+async fn expire_dead_leaders<B: Backend>(shared: &Arc<Shared<B>>, election: &ElectionName) -> ! {
     loop {
         sleep(shared.backend.options().ttl / 10).await;
         // Ignore the result: the caller's next listing shows both a removed leader and an outage.

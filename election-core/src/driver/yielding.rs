@@ -11,7 +11,6 @@
 //! record of a dead candidate can also become first in the queue.
 
 use std::cmp::Reverse;
-use std::convert::Infallible;
 use std::fmt;
 use std::future::pending;
 use std::sync::Arc;
@@ -184,7 +183,7 @@ impl<B: Backend> Negotiator<B> {
         tokio::select! {
             biased;
             id = answer => id,
-            never = self.advance_by_priority(candidate, since), if candidate.priority() > 0 => match never {},
+            never = self.advance_by_priority(candidate, since), if candidate.priority() > 0 => never,
         }
     }
 
@@ -224,7 +223,7 @@ impl<B: Backend> Negotiator<B> {
 
     /// Asks the candidates ahead that have a lower priority to yield, until none is left. New candidates
     /// always join at the back, so no further requests are needed after that.
-    async fn advance_by_priority(&self, candidate: &Candidate, since: Instant) -> Infallible {
+    async fn advance_by_priority(&self, candidate: &Candidate, since: Instant) -> ! {
         let ttl = self.shared.backend.options().ttl;
         // Priority only counts after one TTL in the queue, for two reasons. A candidate ahead may be part of
         // the way through timing out a dead leader's session, and displacing it would delay the failover. And

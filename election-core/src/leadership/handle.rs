@@ -184,7 +184,7 @@ impl LeadershipHandle {
     ///     loop {
     ///         leadership.restart_watchdog(Duration::from_secs(30));
     ///         refresh_cache().await;
-    ///         leadership.sleep(Duration::from_secs(3600)).await?;
+    ///         leadership.sleep(Duration::from_hours(1)).await?;
     ///     }
     /// }
     /// ```

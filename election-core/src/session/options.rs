@@ -89,7 +89,7 @@ impl fmt::Debug for SourceUrl {
 
 impl SessionOptions {
     const MIN_TIMEOUT: Duration = Duration::from_millis(1);
-    const MAX_TIMEOUT: Duration = Duration::from_secs(3600);
+    const MAX_TIMEOUT: Duration = Duration::from_hours(1);
 
     /// Sets [`lock_dir`](Self::lock_dir) from the value of its parameter or environment variable.
     pub(crate) fn set_lock_dir(&mut self, value: PathBuf) {

@@ -33,7 +33,7 @@ impl Timing {
     /// The minimum TTL: anything shorter is impractical over a network.
     pub const MIN_TTL: Duration = Duration::from_millis(20);
     /// The maximum TTL: anything longer is most likely a mistake in units.
-    pub const MAX_TTL: Duration = Duration::from_secs(24 * 60 * 60);
+    pub const MAX_TTL: Duration = Duration::from_hours(24);
 
     /// Returns how long a leadership stays valid, counted from when the last *proven* renewal was sent.
     /// Returns zero if drift and margin use up the TTL.

@@ -32,7 +32,7 @@ impl Backoff {
 
     /// Returns the delay before the next attempt.
     pub fn next_delay(&mut self) -> Duration {
-        let ceiling = self.next.min(Duration::from_secs(24 * 60 * 60));
+        let ceiling = self.next.min(Duration::from_hours(24));
         self.next = (ceiling * 2).min(self.max);
         if self.has_jitter { ceiling.mul_f64(0.5 + random() as f64 / u64::MAX as f64 / 2.0) } else { ceiling }
     }

@@ -78,7 +78,7 @@ mod tests {
 
     #[test]
     fn only_the_librarys_runtimes_change_a_duration() {
-        let hour = Duration::from_secs(3600);
+        let hour = Duration::from_hours(1);
         assert_eq!((align_nearest(hour), align_down(hour)), (hour, hour));
         let runtime = one_thread("test").unwrap();
         let shortened = runtime.spawn(async move { (0..100).map(|_| align_down(hour)).min() });

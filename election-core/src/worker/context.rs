@@ -1,6 +1,5 @@
 //! [`WorkerContext`]: the internal state of a running worker, and the worker's loop.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::sync::Arc;
 use std::time::Duration;
@@ -232,14 +231,14 @@ impl WorkerContext {
             tokio::select! {
                 () = shutdown.clone() => return Ok(()),
                 () = tokio::time::sleep(backoff.next_delay()) => {}
-                never = self.follow_connection() => match never {},
+                never = self.follow_connection() => never,
             }
         }
     }
 
     /// Observes the election during a backoff, to keep `LeaderStatus::is_ready` up to date. Normally the session
     /// of the worker's record shows whether the service is reachable, but during a backoff there is no record.
-    async fn follow_connection(&self) -> Infallible {
+    async fn follow_connection(&self) -> ! {
         loop {
             // Most backoffs end within a second, and then need no observer.
             tokio::time::sleep(Duration::from_secs(1)).await;

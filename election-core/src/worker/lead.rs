@@ -94,7 +94,7 @@ where
                 let what = format!("{why}: still waiting for the work, which must return when `leadership.check()` fails");
                 tokio::select! {
                     biased;
-                    never = stop_timeout.for_work(&published, why) => match never {},
+                    never = stop_timeout.for_work(&published, why) => never,
                     done = warn_while_waiting(election, &what, work) => done,
                 }
             }
@@ -105,7 +105,7 @@ where
         biased;
         _ = claim.ended() => {}
         () = published.released() => {}
-        never = stop_timeout.for_guards(&published) => match never {},
+        never = stop_timeout.for_guards(&published) => never,
     }
     match elector.resign(published.into_leadership()).await {
         Ok(()) => tracing::info!(%election, %token, "resigned"),

@@ -5,7 +5,6 @@
 //! as the leader, and only the exit of the process stops them. The worker therefore fails, which makes the
 //! application exit, and keeps the leadership until the exit.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
@@ -33,7 +32,7 @@ impl<'a> StopTimeout<'a> {
     /// Runs the stop timeout for work that was told to stop. During a step-down, the timeout starts only if a
     /// shutdown begins. A slow step-down needs no limit, because this process keeps doing the leader's work
     /// in the meantime.
-    pub(super) async fn for_work(&mut self, leadership: &PublishedLeadership, why: StopReason) -> Infallible {
+    pub(super) async fn for_work(&mut self, leadership: &PublishedLeadership, why: StopReason) -> ! {
         if let (Some(Awaited(worker)), StopReason::StepDown(_)) = (&self.0, why) {
             worker.reached(Phase::Stopping).await;
         }
@@ -44,11 +43,11 @@ impl<'a> StopTimeout<'a> {
 
     /// Runs the stop timeout for the remaining guards. It applies regardless of why the work ended, because
     /// no process does the work while the guards delay the resignation.
-    pub(super) async fn for_guards(&mut self, leadership: &PublishedLeadership) -> Infallible {
+    pub(super) async fn for_guards(&mut self, leadership: &PublishedLeadership) -> ! {
         self.run(leadership, "a leadership guard is still held", "Drop each guard after its action").await
     }
 
-    async fn run(&mut self, leadership: &PublishedLeadership, fault: &str, remedy: &str) -> Infallible {
+    async fn run(&mut self, leadership: &PublishedLeadership, fault: &str, remedy: &str) -> ! {
         let Some(Awaited(worker)) = self.0 else { pending().await };
         let (handle, began) = (leadership.handle(), Instant::now());
         let timeout = async {

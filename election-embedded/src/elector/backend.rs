@@ -194,7 +194,7 @@ impl<C: GroupConfig> Backend for Embedded<C> {
     async fn follow(&self, _: &Sessions<Self>, election: &ElectionName, feed: &mut LeaderFeed) -> Result<()> {
         let timeout = self.config.group().election_timeout + self.client.timing.attempt_timeout;
         let watch = LeaderWatch { group: &self.client.group, election: election.as_str(), timeout };
-        match watch.run(feed).await? {}
+        watch.run(feed).await?
     }
 
     async fn watch_queue(&self, _: &Sessions<Self>, election: &ElectionName, changed: &Notify) -> Result<()> {

@@ -1,6 +1,5 @@
 //! [`Record`]: the requests that queue a candidate, change its value, save its checkpoint and withdraw it.
 
-use std::convert::Infallible;
 use std::ops::ControlFlow;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, OnceLock};
@@ -165,7 +164,7 @@ impl Record {
 
     /// Logs the election's leader while the candidate waits. Other backends log the candidate's predecessor
     /// in the queue, but the group does not report the predecessor.
-    async fn log_leaders(&self) -> Infallible {
+    async fn log_leaders(&self) -> ! {
         sleep(LOG_AFTER).await;
         let Ok(_permit) = self.campaigns.logged_waiters.try_acquire() else { pending().await };
         let election = self.election.as_str();
@@ -214,7 +213,7 @@ impl CandidateRecord for Record {
         tokio::select! {
             biased;
             granted = self.granted() => granted,
-            never = self.log_leaders() => match never {},
+            never = self.log_leaders() => never,
         }
     }
 

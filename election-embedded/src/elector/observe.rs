@@ -1,7 +1,6 @@
 //! [`LeaderWatch`]: follows an election's leader over one stream, and adds a linearizable read for each new
 //! observer.
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use election_core::backend::{LeaderFeed, should_log};
@@ -25,7 +24,7 @@ impl LeaderWatch<'_> {
     ///
     /// After an outage this function reopens the stream itself, rather than leave that to the caller, because
     /// it compares log positions across streams.
-    pub(super) async fn run(&self, feed: &mut LeaderFeed) -> Result<Infallible> {
+    pub(super) async fn run(&self, feed: &mut LeaderFeed) -> Result<!> {
         // Keep the delay short, so that observers learn quickly that the group is back.
         let mut backoff = Backoff::new(Duration::from_millis(2), Duration::from_millis(100));
         // `published` is the newest election state that the observers have received. `streamed` is the lowest

@@ -1,6 +1,5 @@
 //! Both sides of the handshake: TLS if configured, then [`Hello`] and its response.
 
-use std::convert::Infallible;
 use std::io;
 use std::net::IpAddr;
 use std::time::Duration;
@@ -95,7 +94,7 @@ pub(crate) async fn connect(
         response = transport.reader.next_frame(HANDSHAKE_TIMEOUT) => response?,
         // Do not ping a relay, because it would forward the pings to the target member.
         never = keep_pinging(&mut transport.writer, frame::encode(&ClientMessage::Ping)?),
-            if hello.relay_to.is_none() => match never {},
+            if hello.relay_to.is_none() => never,
     };
     let response = response.ok_or_else(|| io::Error::from(io::ErrorKind::UnexpectedEof))?;
     let welcome = frame::decode::<HandshakeResult>(&response)??;
@@ -106,7 +105,7 @@ pub(crate) async fn connect(
 /// Pings while the client waits for the response to `Hello`. The server's machine may have rebooted after it
 /// accepted the connection. The client finds out only by sending data, which that machine answers with a TCP
 /// reset.
-async fn keep_pinging(writer: &mut FrameWriter, ping: bytes::Bytes) -> Infallible {
+async fn keep_pinging(writer: &mut FrameWriter, ping: bytes::Bytes) -> ! {
     loop {
         tokio::time::sleep(PING_INTERVAL).await;
         writer.write(&ping).await.ok();

@@ -39,7 +39,7 @@ const EXPIRY_MARGIN: Duration = Duration::from_secs(60);
 /// reload.
 const RELOAD_INTERVAL: Duration = Duration::from_secs(1);
 /// How often the remaining validity of this process's certificate is computed.
-const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_secs(24 * 60 * 60);
+const EXPIRY_CHECK_INTERVAL: Duration = Duration::from_hours(24);
 /// A certificate that expires within this many days causes a warning.
 const EXPIRY_WARNING_DAYS: u64 = 14;
 

@@ -34,7 +34,7 @@ where
         let pause = match next_deadline {
             _ if !pending.is_empty() => Duration::from_millis(5),
             Some(deadline) => deadline.saturating_duration_since(Instant::now()),
-            None => Duration::from_secs(3600),
+            None => Duration::from_hours(1),
         };
         timeout(pause, replica.deadlines_changed()).await.ok();
     }

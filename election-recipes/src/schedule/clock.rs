@@ -14,8 +14,8 @@ use tokio::time::Instant;
 /// # #[tokio::main(flavor = "current_thread", start_paused = true)]
 /// # async fn main() -> election_core::Result<()> {
 /// let clock = WallClock::starting_at("2027-03-28T00:00:00Z".parse::<Tick>()?.time());
-/// tokio::time::sleep(Duration::from_secs(7200)).await; // in paused time
-/// clock.step_back(Duration::from_secs(3600));
+/// tokio::time::sleep(Duration::from_hours(2)).await; // in paused time
+/// clock.step_back(Duration::from_hours(1));
 /// assert_eq!(clock.now(), "2027-03-28T01:00:00Z".parse::<Tick>()?.time());
 /// # Ok(()) }
 /// ```

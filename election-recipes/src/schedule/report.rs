@@ -1,7 +1,6 @@
 //! The [metrics](super#metrics) of a job. The job's leader sets them, and a monitoring process can also set
 //! them from the job's [`State`](super::State).
 
-use std::convert::Infallible;
 use std::time::Duration;
 
 use metrics::{counter, gauge};
@@ -60,8 +59,8 @@ pub(super) fn tick_in_future(election: &str) {
 
 /// Logs warnings at growing intervals once an attempt has run for longer than the schedule's period. If the
 /// job has no timeout, the first warning comes after an hour at the latest.
-pub(super) async fn long_run(election: &str, job: &Job, tick: Tick) -> Infallible {
-    const HOUR: Duration = Duration::from_secs(3600);
+pub(super) async fn long_run(election: &str, job: &Job, tick: Tick) -> ! {
+    const HOUR: Duration = Duration::from_hours(1);
     let period = job.schedule.after(tick).map_or(HOUR, |next| Duration::from_secs(next.seconds_since(tick)));
     let (mut pause, advice) = match job.timeout {
         Duration::MAX => (period.min(HOUR), ": if it hangs, stop it, and give the job a timeout"),

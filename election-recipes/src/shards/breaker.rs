@@ -42,7 +42,7 @@ const MIN_SUSPENSION: Duration = Duration::from_secs(30);
 pub(super) const MAX_SUSPENSION: Duration = Duration::from_secs(600);
 
 /// A suspension that ended this long ago no longer lengthens the next suspension.
-pub(super) const FORGOTTEN_AFTER: Duration = Duration::from_secs(3600);
+pub(super) const FORGOTTEN_AFTER: Duration = Duration::from_hours(1);
 
 /// The history of one shard's work since this member acquired the shard.
 struct Runs {

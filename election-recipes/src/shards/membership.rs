@@ -1,7 +1,5 @@
 //! A member's candidacy in the group's election, and the check of the number of shards.
 
-use std::convert::Infallible;
-
 use bytes::Bytes;
 use election_core::recipe::{CandidateExt, Retry};
 use election_core::{Backoff, Candidate, Error, ErrorKind, LeadershipHandle, Operation, Result};
@@ -16,7 +14,7 @@ pub(super) async fn keep_record(
     group: &ShardGroup,
     candidate: Candidate,
     mut values: watch::Receiver<Bytes>,
-) -> Result<Infallible> {
+) -> Result<!> {
     let value = values.borrow_and_update().clone();
     let candidate = candidate.with_value(value)?.unyielding().with_values(values.clone());
     let leadership = group.coordinator.elector(group.election.as_str())?.campaign(candidate).await?;

@@ -335,7 +335,7 @@ async fn a_member_withdraws_from_shards_that_are_no_longer_its_part() {
     // are no longer needed because its quota drops (4 shards), or change (6 shards).
     for (shards, stuck) in [(2, 1..2), (4, 3..4), (6, 3..6)] {
         let mut world = World::balanced(0, shards, 1).await;
-        stuck.clone().for_each(|shard| world.set_stop_time_of(shard, Duration::from_secs(3600)));
+        stuck.clone().for_each(|shard| world.set_stop_time_of(shard, Duration::from_hours(1)));
         for _ in 0..2 {
             world.start();
             sleep(SETTLING + MOMENT * 2).await;

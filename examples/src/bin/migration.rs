@@ -30,7 +30,7 @@ async fn main() -> anyhow::Result<()> {
 
 /// Applies the missing migrations. Every process runs this function in turn.
 async fn migrate(url: &str, leadership: LeadershipHandle) -> anyhow::Result<()> {
-    leadership.restart_watchdog(Duration::from_secs(3600)); // the time limit for all migrations together
+    leadership.restart_watchdog(Duration::from_hours(1)); // the time limit for all migrations together
     let (mut database, connection) = tokio_postgres::connect(url, tokio_postgres::NoTls).await?;
     tokio::spawn(connection);
 

@@ -16,7 +16,7 @@ use tokio::process::Command;
 
 use crate::fixture::{Fixture, REPLICA, next_request};
 
-const DAY: Duration = Duration::from_secs(24 * 3600);
+const DAY: Duration = Duration::from_hours(24);
 
 /// Starts `command`, fails its first charge, and waits until it has repeated that request. Returns the process and
 /// the charge's reference.

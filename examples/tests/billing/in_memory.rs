@@ -53,7 +53,7 @@ async fn a_crash_between_a_charge_and_its_record_charges_nobody_twice() -> anyho
     memory::crash(&leader);
 
     let _successor = start_replica()?;
-    sleep(Duration::from_secs(3600)).await;
+    sleep(Duration::from_hours(1)).await;
     assert_eq!(*provider.charges.lock().unwrap(), [1, 2, 3]);
     Ok(())
 }

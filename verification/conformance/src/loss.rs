@@ -1,6 +1,5 @@
 //! Loss of a leadership: how it is reported, and that it is final.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
@@ -162,7 +161,7 @@ pub async fn a_deleted_record_ends_a_graceful_shutdown(fixture: &dyn Fixture) {
         shutdown.notify_one();
         leadership.cancelled().await;
         stopping.send(leadership).expect("the law is running");
-        pending::<Result<(), Infallible>>().await
+        pending::<Result<(), !>>().await
     };
     let mut worker = Box::pin(
         process

@@ -14,7 +14,7 @@ const ELECTION: &str = "job";
 const SCHEDULE: &str = "@every 1h";
 
 /// 1970-01-05. No record can be many ticks behind it, which keeps a run short.
-const NOW: Duration = Duration::from_secs(4 * 24 * 60 * 60);
+const NOW: Duration = Duration::from_hours(96);
 
 const RECORD: &str = concat!(
     r#"election-recipe=schedule/1 {"schedule":"SCHEDULE","last":{"tick":"1970-01-04T03:00:00Z","outcome":"started","#,

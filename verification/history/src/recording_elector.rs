@@ -2,7 +2,6 @@
 //! processes and the simulation use it.
 
 use std::{
-    convert::Infallible,
     fmt,
     future::pending,
     pin::pin,
@@ -151,7 +150,7 @@ impl RecordedHandle {
     ///
     /// # Errors
     /// If an event cannot be recorded, or a request fails for another reason than an outage or a lost leadership.
-    pub async fn keep_checkpoint(&self, pause: Duration) -> Result<Infallible> {
+    pub async fn keep_checkpoint(&self, pause: Duration) -> Result<!> {
         for number in 1.. {
             if number % 3 == 1 {
                 self.load().await?;

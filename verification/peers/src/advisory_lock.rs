@@ -4,7 +4,7 @@
 //! TTL. The leader pings the server with a timeout, so that it stops leading within three quarters of the
 //! TTL.
 
-use std::{convert::Infallible, time::Duration};
+use std::{time::Duration};
 
 use anyhow::Result;
 use sqlx::{
@@ -53,7 +53,7 @@ async fn lead(
     connection: PgConnection,
     held: &mut Option<Guard>,
     ttl: Duration,
-) -> Result<Infallible> {
+) -> Result<!> {
     let connection: &mut PgConnection = held.insert(lock.acquire(connection).await?).as_mut();
     candidate.set_leading(true);
     loop {

@@ -17,7 +17,7 @@ mod jobs;
 mod shards;
 mod sink;
 
-use std::{convert::Infallible, path::PathBuf, pin::pin, str::FromStr, sync::Arc, time::Duration};
+use std::{path::PathBuf, pin::pin, str::FromStr, sync::Arc, time::Duration};
 
 use anyhow::{Context, Error, Result, bail, ensure};
 use clap::{Parser, ValueEnum};
@@ -169,7 +169,7 @@ async fn observe(args: &Args, recorder: &Recorder, mut stop: Stop, mut rng: StdR
             bail!("an observation has ended by itself")
         };
         let lasts = args.reopen.draw(&mut rng);
-        let ended: Result<Result<Infallible>, ()> = tokio::select! {
+        let ended: Result<Result<!>, ()> = tokio::select! {
             ended = follow => Ok(ended),
             () = sleep(lasts) => Err(()),
             () = stop.asked() => Err(()),

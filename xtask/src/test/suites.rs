@@ -73,7 +73,7 @@ const GATE: Suite = Suite {
     ignore_reasons: &["needs root"],
     // Most tests are idle while a session expires, so two binaries fit on two cores. With three, tests miss deadlines.
     at_a_time: 2,
-    patience: Duration::from_secs(5 * 60),
+    patience: Duration::from_mins(5),
     ..LONG
 };
 
@@ -87,7 +87,7 @@ const LONG: Suite = Suite {
     options: &[],
     at_a_time: 1,
     in_memory: true,
-    patience: Duration::from_secs(15 * 60),
+    patience: Duration::from_mins(15),
 };
 
 const SUITES: &[Suite] = &[
@@ -198,7 +198,7 @@ const SUITES: &[Suite] = &[
         needs: &[POSTGRES, KUBERNETES, REDIS],
         ignore_reasons: &["needs the registry"],
         // The tests first compile those libraries.
-        patience: Duration::from_secs(30 * 60),
+        patience: Duration::from_mins(30),
         ..LONG
     },
     Suite {
@@ -243,7 +243,7 @@ const SUITES: &[Suite] = &[
         needs: &[MINIO, CLIENT_GO, CURATOR, PEERS],
         environment: &[("BENCH_SCENARIOS", "all"), ("BENCH_LIBRARIES", "1")],
         // All failover benchmarks count as one test, which also compiles the other libraries.
-        patience: Duration::from_secs(30 * 60),
+        patience: Duration::from_mins(30),
         ..LONG
     },
     Suite {

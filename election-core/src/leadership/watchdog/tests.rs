@@ -11,7 +11,7 @@ use crate::{Candidate, Coordinator, Leadership, LeadershipHandle, Loss, memory};
 
 const SECOND: Duration = Duration::from_secs(1);
 const TIMEOUT: Duration = Duration::from_secs(30);
-const HOUR: Duration = Duration::from_secs(3600);
+const HOUR: Duration = Duration::from_hours(1);
 
 fn process() -> Coordinator {
     Service::builder().ttl(HOUR).clock(TokioClock::default()).build().unwrap().connect()

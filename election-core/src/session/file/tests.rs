@@ -8,7 +8,7 @@ use crate::{Candidate, ErrorKind, memory};
 const URL: &str = "etcd://user:se%25cret@h?session_file=x&ttl=5s";
 
 fn patient() -> Timing {
-    Timing::for_ttl(Duration::from_secs(3600))
+    Timing::for_ttl(Duration::from_hours(1))
 }
 
 #[tokio::test]

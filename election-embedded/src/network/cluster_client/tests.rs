@@ -142,7 +142,7 @@ async fn an_outage_is_not_reported_as_one_members_rejection() {
 async fn rejection_by_all_members_fails_at_once() {
     let client =
         client(vec![testing::refusing(wrong_cluster()).await, testing::refusing(wrong_cluster()).await]);
-    let asked = tokio::time::timeout(Duration::from_secs(10), client.call(read(), Duration::from_secs(3600)));
+    let asked = tokio::time::timeout(Duration::from_secs(10), client.call(read(), Duration::from_hours(1)));
     let error = asked.await.expect("it must not retry").unwrap_err();
     assert!(matches!(error.last, CallError::Refused(HandshakeError::Cluster { .. })), "{error}");
 }

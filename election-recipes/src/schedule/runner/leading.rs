@@ -258,7 +258,7 @@ impl Runner<'_> {
         let exit = tokio::select! {
             biased;
             exit = work => exit.unwrap_or(Exit::Dropped),
-            never = report::long_run(election, job, tick) => match never {},
+            never = report::long_run(election, job, tick) => never,
         };
         let reported = run.reported_stop();
         // Stop any tasks that the attempt spawned and left running.

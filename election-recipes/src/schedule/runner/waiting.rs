@@ -1,7 +1,6 @@
 //! The part of a job's runner that is active while the process waits in the queue. The leader may never
 //! resign, so a waiting process polls the checkpoint to follow the job's progress.
 
-use std::convert::Infallible;
 use std::future::pending;
 use std::time::Duration;
 
@@ -48,7 +47,7 @@ impl Runner<'_> {
                 biased;
                 _ = activity.changed() => {}
                 end = end => return end,
-                never = self.warn_of_obstacles() => match never {},
+                never = self.warn_of_obstacles() => never,
             }
         }
     }
@@ -130,7 +129,7 @@ impl Runner<'_> {
     }
 
     /// Periodically logs a warning if something prevents this process's ticks from running.
-    async fn warn_of_obstacles(&self) -> Infallible {
+    async fn warn_of_obstacles(&self) -> ! {
         let look = || self.obstacle().map(|found| found.unwrap_or_else(|error| Some(error.reason())));
         let mut pause = STARTING;
         loop {

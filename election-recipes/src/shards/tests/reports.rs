@@ -106,7 +106,7 @@ async fn members_that_stop_together_leave_no_long_gap() {
 #[tokio::test(start_paused = true)]
 async fn a_shard_that_never_stops_holds_up_no_other() {
     let mut world = World::balanced(9, 8, 1).await;
-    world.set_stop_time_of(7, Duration::from_secs(3600));
+    world.set_stop_time_of(7, Duration::from_hours(1));
     world.start();
     sleep(SETTLING + TTL * 3).await;
     assert_eq!(world.shares(), [5, 3]);

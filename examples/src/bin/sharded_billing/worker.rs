@@ -21,7 +21,7 @@ pub(crate) const SETTLING_TIME: Duration = Duration::from_secs(2);
 
 /// How long a charge with an unknown outcome is retried. The provider forgets a key after 24 hours, and would then
 /// charge again. The margin must exceed the difference between the hosts' clocks.
-const RETRY_TIME: Duration = Duration::from_secs(23 * 3600);
+const RETRY_TIME: Duration = Duration::from_hours(23);
 
 /// A shard's checkpoint.
 #[derive(Default, Serialize, Deserialize)]

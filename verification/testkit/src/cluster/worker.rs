@@ -382,6 +382,6 @@ mod tests {
         let args = arguments(&settings, "member-0", Mode::Lead, "url".into(), "election");
         let args = Args::try_parse_from(["worker".to_owned()].into_iter().chain(args)).unwrap();
         assert_eq!([args.resign, args.drop, args.cancel], [0.0; 3]);
-        assert_eq!(args.save_every, Duration::from_secs(24 * 3600));
+        assert_eq!(args.save_every, Duration::from_hours(24));
     }
 }
