@@ -10,7 +10,7 @@ use election_core::{Coordinator, Credential, Error, ErrorKind, LeaderEvent, Loss
 use election_etcd::Config;
 use election_etcd::etcd_client::{Client, ConnectOptions, Permission, RoleRevokePermissionOptions};
 use futures::StreamExt;
-use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair};
+use rcgen::{BasicConstraints, CertificateParams, IsCa, Issuer, KeyPair, PKCS_ECDSA_P256_SHA256};
 use testkit::WorkDir;
 use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::need::{self, Tool};
@@ -89,11 +89,11 @@ async fn mutual_tls() -> Result<()> {
 fn expired(folder: &Path, others: &Certificates) -> Result<[PathBuf; 3]> {
     let mut authority = CertificateParams::default();
     authority.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let authority_key = KeyPair::generate()?;
+    let authority_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let ca = authority.self_signed(&authority_key)?.pem();
     let mut server = CertificateParams::new(vec!["127.0.0.1".to_owned()])?;
     server.not_after = rcgen::date_time_ymd(2020, 1, 1);
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let certificate = server.signed_by(&key, &Issuer::new(authority, authority_key))?.pem();
     let files = ["expired.pem", "expired.key", "both.pem"].map(|name| folder.join(name));
     let contents = [certificate, key.serialize_pem(), fs::read_to_string(others.authority())? + &ca];

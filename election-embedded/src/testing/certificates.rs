@@ -7,7 +7,7 @@ use std::time::Duration;
 use election_core::{Credential, TlsOptions};
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 use tokio_rustls::rustls::pki_types::UnixTime;
 
@@ -60,7 +60,7 @@ impl Authority {
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let ca = dir.join(format!("{name}.pem"));
         fs::write(&ca, params.self_signed(&key).unwrap().pem()).unwrap();
         Self { issuer: Issuer::new(params, key), dir: dir.into(), ca }
@@ -98,7 +98,7 @@ impl Authority {
             rcgen::date_time_ymd(1970, 1, 1) + Duration::from_secs(u64::try_from(now + seconds).unwrap())
         };
         (params.not_before, params.not_after) = (at(validity.0), at(validity.1));
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap().pem();
         let place = |end: &str| self.dir.join(format!("{file}.{end}"));
         let files = Files { ca: self.ca.clone(), cert: place("pem"), key: place("key") };

@@ -9,7 +9,7 @@ use std::{
 use anyhow::Result;
 use rcgen::{
     BasicConstraints, CertificateParams, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose,
+    KeyUsagePurpose, PKCS_ECDSA_P256_SHA256,
 };
 
 use crate::work_dir::WorkDir;
@@ -123,7 +123,7 @@ fn authority(folder: &Path) -> Result<Issuer<'static, KeyPair>> {
     params.distinguished_name.push(DnType::CommonName, "testkit authority");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
     params.key_usages = vec![KeyUsagePurpose::KeyCertSign, KeyUsagePurpose::CrlSign];
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     fs::write(folder.join("ca.pem"), params.self_signed(&key)?.pem())?;
     Ok(Issuer::new(params, key))
 }
@@ -142,7 +142,7 @@ fn issue(
     params.distinguished_name.push(DnType::CommonName, common_name);
     params.extended_key_usages = usages.to_vec();
     params.key_usages = vec![KeyUsagePurpose::DigitalSignature, KeyUsagePurpose::KeyEncipherment];
-    let key = KeyPair::generate()?;
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?;
     let certificate = params.signed_by(&key, issuer)?.pem();
     fs::write(folder.join(format!("{name}.pem")), &certificate)?;
     fs::write(folder.join(format!("{name}.key")), key.serialize_pem())?;
