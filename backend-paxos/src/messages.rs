@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use bytes::Bytes;
-use election_embedded::network::Failure;
+pub(crate) use election_embedded::network::peer_message::{decode, encode, malformed};
 use election_embedded::state_machine::{Command, Incarnation, NodeId};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 /// The number of a command. Fencing tokens and session ids are indices.
@@ -178,14 +177,6 @@ pub(crate) enum Message {
     Reaches(NodeId),
 }
 
-pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, Failure> {
-    postcard::to_vec(message).map(Bytes::from).map_err(malformed)
-}
-
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
-    postcard::from_bytes(bytes).map_err(|error| malformed(format!("{error:?}")))
-}
-
 /// Decodes a request and encodes it again. Only for the fuzzer.
 pub fn reencode_request(bytes: &[u8]) -> Option<Bytes> {
     encode(&decode::<Message>(bytes).ok()?).ok()
@@ -194,10 +185,6 @@ pub fn reencode_request(bytes: &[u8]) -> Option<Bytes> {
 /// Decodes a response and encodes it again. Only for the fuzzer.
 pub fn reencode_response(bytes: &[u8]) -> Option<Bytes> {
     encode(&decode::<Reply>(bytes).ok()?).ok()
-}
-
-pub(crate) fn malformed(error: impl std::fmt::Display) -> Failure {
-    Failure::Forbidden { why: format!("malformed Paxos message: {error}") }
 }
 
 #[cfg(test)]

@@ -1,13 +1,10 @@
 //! Raft RPCs between members. The transport carries them as opaque bytes.
 
-use std::fmt::Debug;
-
 use bytes::Bytes;
-use election_embedded::network::Failure;
+pub(crate) use election_embedded::network::peer_message::{decode, encode};
 use openraft::raft::{
     AppendEntriesRequest, StreamAppendResult, TransferLeaderResponse, VoteRequest, VoteResponse,
 };
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 
 use crate::types::{LogId, NodeId, SnapshotMeta, TypeConfig, Vote};
@@ -80,14 +77,6 @@ impl RaftRequest {
     }
 }
 
-pub(crate) fn encode(message: &impl Serialize) -> Result<Bytes, Failure> {
-    postcard::to_vec(message).map(Bytes::from).map_err(malformed)
-}
-
-pub(crate) fn decode<T: DeserializeOwned>(bytes: &[u8]) -> Result<T, Failure> {
-    postcard::from_bytes(bytes).map_err(malformed)
-}
-
 /// Decodes a request and encodes it again. Only for the fuzzer.
 pub fn reencode_request(bytes: &[u8]) -> Option<Bytes> {
     encode(&decode::<RaftRequest>(bytes).ok()?).ok()
@@ -96,8 +85,4 @@ pub fn reencode_request(bytes: &[u8]) -> Option<Bytes> {
 /// Decodes a response and encodes it again. Only for the fuzzer.
 pub fn reencode_response(bytes: &[u8]) -> Option<Bytes> {
     encode(&decode::<RaftResponse>(bytes).ok()?).ok()
-}
-
-fn malformed(error: impl Debug) -> Failure {
-    Failure::Forbidden { why: format!("malformed Raft message: {error:?}") }
 }

@@ -13,7 +13,7 @@
 //! | `cluster_client` | finds the group leader in the `member_list`, retries requests, and checks that the configured members form one group (`seed_reports`) |
 //! | `client` | talks to one node, through a relay if necessary, and reconnects (`connect`, `handshake`, `tls`) |
 //! | `client_connection` | matches responses to requests on one socket |
-//! | `frame`, `protocol` | the framing and the message types |
+//! | `frame`, `protocol`, `peer_message` | the framing, the message types, and the encoding of Raft and Paxos messages |
 //!
 //! The [server](crate::server) then handles the request. The `limits` module has the limits for both ends.
 //!
@@ -30,6 +30,7 @@ pub(crate) mod handshake;
 mod latency;
 pub mod limits;
 mod member_list;
+pub mod peer_message;
 mod principal;
 pub mod protocol;
 mod seed_reports;

@@ -39,6 +39,7 @@ pub(crate) fn invalid(why: impl Into<String>) -> io::Error {
 
 /// Decodes a message from the start of a frame.
 pub(crate) fn decode<T: DeserializeOwned>(frame: &[u8]) -> io::Result<T> {
+    // Debug names the cause. For truncated input, Display prints only "Pop".
     postcard::from_bytes(frame).map_err(|error| invalid(format!("malformed message: {error:?}")))
 }
 
