@@ -22,13 +22,6 @@ pub mod throughput;
 /// The reserved prefix of everything that the benchmarks create in a user's cluster.
 const PREFIX: &str = "election-bench";
 
-/// Installs ring as the default rustls provider. ZooKeeper's TLS client enables a second provider, so rustls
-/// cannot choose by itself.
-fn install_tls_provider() {
-    #[expect(deprecated, reason = "ring is still our default provider: see SECURITY.md")]
-    let _ = rustls::crypto::ring::default_provider().install_default();
-}
-
 /// Returns whether criterion is measuring, as opposed to running each benchmark once as a test. Only
 /// `cargo bench` passes `--bench`.
 fn is_measuring() -> bool {

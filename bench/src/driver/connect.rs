@@ -24,7 +24,7 @@ pub(super) async fn connect(args: &Args) -> Result<Coordinator> {
         return Ok(election::memory::Service::default().connect());
     }
     let url = args.url.clone().map_or_else(|| url(args), Ok)?;
-    crate::install_tls_provider();
+    testkit::tls::install_default_provider();
     let start = clock::now_ns();
     let mut backoff = Backoff::default();
     loop {

@@ -28,7 +28,7 @@ impl External {
     pub(super) async fn connect(url: &str) -> Result<Self> {
         let backend = backend_of(url)?;
         let (url, remains) = isolate(backend, url)?;
-        crate::install_tls_provider();
+        testkit::tls::install_default_provider();
         let (coordinator, election) = (election::connect(&url).await?, format!("{PREFIX}.lock"));
         // `election::connect` succeeds even if the service is unreachable. In that case the following request
         // fails, with an error that names the cause.

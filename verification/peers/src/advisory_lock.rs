@@ -4,7 +4,7 @@
 //! TTL. The leader pings the server with a timeout, so that it stops leading within three quarters of the
 //! TTL.
 
-use std::{time::Duration};
+use std::time::Duration;
 
 use anyhow::Result;
 use sqlx::{

@@ -1,4 +1,4 @@
-//! Test certificate authorities: for servers on loopback, and for a Raft group.
+//! Test certificate authorities, for servers on loopback and for a Raft group, and the default crypto provider.
 
 use std::{
     fs,
@@ -13,6 +13,13 @@ use rcgen::{
 };
 
 use crate::work_dir::WorkDir;
+
+/// Makes ring the default rustls provider of this process, unless it already has one. ZooKeeper's TLS client
+/// enables a second provider, so rustls cannot choose by itself.
+pub fn install_default_provider() {
+    #[expect(deprecated, reason = "ring is still our default provider: see SECURITY.md")]
+    let _ = rustls::crypto::ring::default_provider().install_default();
+}
 
 /// PEM files of one authority: its own certificate, one for servers on loopback and one for a client.
 ///
@@ -46,7 +53,7 @@ impl Certificates {
     /// The same in DER.
     #[cfg(feature = "kubernetes")]
     pub(crate) fn authority_der(&self) -> Result<Vec<u8>> {
-        use tokio_rustls::rustls::pki_types::{CertificateDer, pem::PemObject};
+        use rustls::pki_types::{CertificateDer, pem::PemObject};
         Ok(CertificateDer::from_pem_slice(&fs::read(self.authority())?)?.to_vec())
     }
 

@@ -10,9 +10,12 @@ use std::{
 use anyhow::{Context, Result, ensure};
 use kube::core::Request;
 use serde_json::{Value, json};
-use tokio_rustls::rustls::crypto::ring;
 
-use crate::{READY_WITHIN, need, tls::Certificates, until};
+use crate::{
+    READY_WITHIN, need,
+    tls::{self, Certificates},
+    until,
+};
 
 /// A rule of a Role: the API group, the resource and the verbs.
 pub type Rule<'a> = (&'a str, &'a str, &'a [&'a str]);
@@ -69,9 +72,7 @@ impl Access {
     /// # Errors
     /// When the certificates cannot be read.
     pub fn client(&self) -> Result<kube::Client> {
-        // With all features rustls has two providers, and chooses none by itself.
-        #[expect(deprecated, reason = "ring is still our default provider: see SECURITY.md")]
-        let _ = ring::default_provider().install_default();
+        tls::install_default_provider();
         let mut config = kube::Config::new(format!("https://{}", self.endpoint).parse()?);
         config.default_namespace.clone_from(&self.namespace);
         config.root_cert = Some(vec![self.certificates.authority_der()?]);

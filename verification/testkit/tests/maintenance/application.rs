@@ -74,8 +74,7 @@ async fn lead(election: String, leadership: LeadershipHandle) -> Result<()> {
 #[ignore = "the entry point of a child process"]
 async fn main() -> Result<()> {
     tracing_subscriber::fmt().with_ansi(false).init();
-    #[expect(deprecated, reason = "ring is still our default provider: see SECURITY.md")]
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    testkit::tls::install_default_provider();
     let coordinator = election::connect(&env::var("APPLICATION_URL")?).await?;
     let workers = [
         coordinator.spawn("worker", |leadership| lead("worker".into(), leadership))?,

@@ -65,9 +65,7 @@ async fn three_servers_survive_faults_and_keep_their_data() -> anyhow::Result<()
 
 #[tokio::test]
 async fn a_client_without_the_right_certificate_is_refused() -> anyhow::Result<()> {
-    // ZooKeeper's client links a second crypto provider for rustls, which then needs to be told which one to use.
-    #[expect(deprecated, reason = "ring is still our default provider: see SECURITY.md")]
-    let _ = tokio_rustls::rustls::crypto::ring::default_provider().install_default();
+    testkit::tls::install_default_provider();
     let certificates = Certificates::new("client")?;
     let zk = Zk::start(ZkOptions::new().tls(&certificates)).await?;
     let secure = zk.secure_endpoints().join(",");
