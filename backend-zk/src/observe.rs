@@ -45,14 +45,14 @@ pub(crate) async fn follow(
     let session = found.map_err(|error| if is_misconfigured { feed.fail(error) } else { error })?;
     let mut watcher = ElectionWatcher { config: &backend.config, session: &session, election, newest: None };
     tokio::select! {
-            biased;
-            // Return as soon as the session ends, because our reference would delay closing it.
-            loss = session.state.ended() => Err(loss.during(Operation::Observe)),
-            failed = watcher.follow(feed) => {
-     let Err(error) = failed;
-     Err(error)
-    }
+        biased;
+        // Return as soon as the session ends, because our reference would delay closing it.
+        loss = session.state.ended() => Err(loss.during(Operation::Observe)),
+        failed = watcher.follow(feed) => {
+            let Err(error) = failed;
+            Err(error)
         }
+    }
 }
 
 /// Why following an election has stopped.
