@@ -107,6 +107,26 @@ impl Minio {
         curl_with_payload(sum.trim_end_matches(['-', ' ', '\n']), &["-XPUT", &url, "--data", &quota]).await
     }
 
+    /// Returns the keys of a root's cells, up to a thousand.
+    ///
+    /// # Errors
+    /// If the server does not answer.
+    pub async fn keys(&self, root: &str) -> Result<Vec<String>> {
+        let url = format!("http://{}/{BUCKET}?list-type=2&prefix={root}/election/", self.authority());
+        let listing = self.client.get(url).send().await?.error_for_status()?.text().await?;
+        let start = format!("<Key>{root}/election/");
+        Ok(listing.split(&start).skip(1).filter_map(|rest| Some(rest.split_once('<')?.0.into())).collect())
+    }
+
+    /// Writes a cell unconditionally.
+    ///
+    /// # Errors
+    /// If the server does not answer.
+    pub async fn put(&self, root: &str, key: &str, value: Vec<u8>) -> Result<()> {
+        self.client.put(self.object(root, key)).body(value).send().await?.error_for_status()?;
+        Ok(())
+    }
+
     fn object(&self, root: &str, key: &str) -> String {
         format!("http://{}/{BUCKET}/{root}/election/{key}", self.authority())
     }

@@ -248,8 +248,8 @@ const SUITES: &[Suite] = &[
     },
     Suite {
         name: "upgrades",
-        about: "an election shared with an earlier build, which `--from REVISION` selects",
-        programs: &[("bench upgrades", ALL)],
+        about: "stored data, and an election shared with an earlier build, which `--from REVISION` selects",
+        programs: &[("testkit stored_formats", ALL), ("bench upgrades", ALL)],
         ..LONG
     },
 ];
@@ -276,6 +276,7 @@ const SERVERS: &[(&str, &[&[Need]])] = &[
     ("election-kubernetes *", &[KUBERNETES]),
     ("examples billing", &[POSTGRES]),
     ("elect *", &[POSTGRES, KUBERNETES, NAMESPACES]),
+    ("testkit stored_formats", &[ZOOKEEPER, POSTGRES, KUBERNETES, REDIS, MINIO]),
     ("testkit *", &[ZOOKEEPER, POSTGRES, KUBERNETES, REDIS]),
     ("bench *", &[ZOOKEEPER, POSTGRES, KUBERNETES, REDIS, MINIO]),
 ];
