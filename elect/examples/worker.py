@@ -32,8 +32,8 @@ def leading():
 def charge_next_invoice(token):
     """Your work goes here.
 
-    This process can die between a charge and its record, so send an idempotency key that is derived from the
-    invoice. Record the payment in a transaction that rejects lower tokens. See docs/guide/payments.md.
+    This process can die between a charge and its record, so send an idempotency key that names the service and
+    the invoice. Record the payment in a transaction that rejects lower tokens. See docs/guide/payments.md.
     """
     print(f"{os.environ['ELECT_ID']} charges an invoice with token {token}", flush=True)
     time.sleep(0.2)
