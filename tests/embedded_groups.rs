@@ -63,7 +63,8 @@ async fn a_raft_group_elects_and_starts_again_from_its_disks() -> Result<()> {
 
 /// Starts the member `node` of the Paxos group with the addresses in `list`.
 async fn paxos_member(list: &str, node: usize) -> Result<Coordinator> {
-    let config: election_paxos::Config = format!("paxos://{list}?node={node}").parse()?;
+    let config: election_paxos::Config =
+        format!("paxos://{list}?node={node}&accept_data_loss=yes").parse()?;
     Ok(Coordinator::connect(config).await?)
 }
 

@@ -40,6 +40,7 @@ impl Backend for Etcd {
         let watches = Watches::start(servers.clone(), heartbeat);
         let own_records = OwnRecordWatch::start(watches.clone());
         Ok(Self {
+            is_version_accepted: config.session.accept_data_loss.into(),
             servers,
             config,
             watches,

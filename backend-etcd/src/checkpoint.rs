@@ -1,7 +1,7 @@
 //! An election's checkpoint: the key `<root>/.checkpoints/<election>`, which has no lease.
 //!
 //! The key's value is the line `token=<token>,sequence=<number of the save>`, followed by the saved bytes. A
-//! later version of the library may append fields to that line.
+//! later version of the library may append fields to that line. An incompatible format begins with `format=<number>,`.
 //!
 //! A save is one transaction with two comparisons:
 //! - The create revision of the leader's record. The next leader is elected only after that record is
@@ -13,7 +13,7 @@
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 
 use bytes::Bytes;
-use election_core::backend::ErrorExt;
+use election_core::backend::{ErrorExt, unknown_format};
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 use etcd_client::{Compare, CompareOp, GetOptions, KeyValue, Txn, TxnOp};
 
@@ -39,7 +39,11 @@ fn decode(stored: &[u8]) -> Option<Checkpoint> {
     Some(Checkpoint::new(Bytes::copy_from_slice(&rest[1..]), FencingToken::new(token.parse().ok()?)))
 }
 
-fn unreadable(key: &str) -> Error {
+fn unreadable(key: &str, stored: &[u8]) -> Error {
+    let text = String::from_utf8_lossy(stored);
+    if let Some((format, _)) = text.strip_prefix("format=").and_then(|rest| rest.split_once(',')) {
+        return unknown_format(&format!("the checkpoint {key}"), format);
+    }
     error::new(ErrorKind::Unexpected, OPERATION).with_message(format!(
         "the checkpoint {key} does not begin with the line `token=N,sequence=N`, so another program must have written it: \
          restore its value, or delete it with `etcdctl del {key}`"
@@ -56,7 +60,7 @@ pub(crate) async fn read(etcd: &Etcd, election: &ElectionName, not_before: i64) 
         return Err(requests::stale(OPERATION));
     }
     let Some(kv) = response.kvs().first() else { return Ok((Checkpoint::default(), 0)) };
-    Ok((decode(kv.value()).ok_or_else(|| unreadable(&key))?, kv.mod_revision()))
+    Ok((decode(kv.value()).ok_or_else(|| unreadable(&key, kv.value()))?, kv.mod_revision()))
 }
 
 /// Returns the names of the elections that have a checkpoint.

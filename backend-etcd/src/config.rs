@@ -27,8 +27,9 @@ pub(crate) const SYNTAX: Syntax =
 /// | `user:password@`, or `user@` and `password_file=FILE` | [`user`](Self::user), [`password`](Self::password) | none |
 /// | `ca`, which `etcds://` needs; `cert`, `key` | [`tls`](Self::tls) | no TLS |
 /// | `domain=etcd.internal` | [`domain`](Self::domain) | each server's host |
-/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 5 s, a timeout of 3 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `accept_data_loss`, `session_file` | [`session`](Self::session) | a TTL of 5 s, a timeout of 3 s |
 /// | `root=/election` | [`root`](Self::root) | `/election` |
+/// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |
 ///
 /// The password and the certificates can rotate: they are read again whenever a connection or a request has failed.
 #[derive(Debug, Clone)]
@@ -58,6 +59,9 @@ pub struct Config {
     /// The key prefix of all elections. The records of the election `billing` are under `/election/billing/`.
     /// `etcdctl elect /election/billing` uses the same prefix, and so joins the same election.
     pub root: String,
+    /// Whether each session opens an extra connection three times per TTL, to detect that a server's address now leads
+    /// to another cluster. The session and its leaderships then end.
+    pub check_address: bool,
     pub(crate) client: Option<GivenClient>,
 }
 
@@ -81,6 +85,7 @@ impl Default for Config {
             domain: None,
             session: SessionOptions::new(Duration::from_secs(5), Duration::from_secs(3)),
             root: "/election".into(),
+            check_address: true,
             client: None,
         }
     }
@@ -115,6 +120,7 @@ impl Config {
         };
         url.read_session(&mut config.session)?;
         url.read("root", &mut config.root)?;
+        url.read("check_address", &mut config.check_address)?;
         url.defer(config.validate());
         Ok(config)
     }
@@ -124,7 +130,7 @@ impl Config {
     ///
     /// - **All of the client's endpoints must belong to one cluster**, and none to a copy of that cluster, or
     ///   there may be two leaders. The library cannot check this, because it cannot address the endpoints
-    ///   individually.
+    ///   individually. Nor can it [check the address](Self::check_address).
     /// - The client's connections run on the runtime that created the client. Blocking all threads of that
     ///   runtime also stops the renewals, and may end the leadership.
     /// - The client needs `with_keep_alive`, `with_keep_alive_while_idle(true)` and
@@ -180,7 +186,7 @@ impl Config {
     /// be trusted: the responding server raises the TTL to its own minimum, but leases are expired by the
     /// etcd leader, whose minimum may be lower.
     pub(crate) fn timing(&self, granted: Duration) -> Timing {
-        self.session.adjust(Timing::for_ttl(granted.min(self.requested_ttl())))
+        self.session.adjust(Timing::for_ttl(granted.min(self.requested_ttl())), 0)
     }
 }
 

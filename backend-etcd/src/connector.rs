@@ -15,8 +15,9 @@ use hyper_util::rt::TokioIo;
 use tokio::net::TcpStream;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::rustls::pki_types::ServerName;
-use tonic::transport::Endpoint;
-use tower::{BoxError, ServiceExt};
+use tonic::transport::{self, Endpoint};
+use tower::util::BoxCloneSyncService;
+use tower::{BoxError, ServiceExt, service_fn};
 
 use crate::config::{Config, SYNTAX};
 use crate::error::AUTH_IS_OFF;
@@ -28,6 +29,16 @@ pub(crate) enum Login {
     AsConfigured,
     /// The configuration has a login, but etcd's authentication was off.
     Skipped,
+}
+
+/// How a client uses its connections.
+#[derive(Clone, Copy)]
+pub(crate) enum Connections {
+    /// One connection serves all requests.
+    Reused,
+    /// Each request opens a connection, and so reaches the server to which the address leads now. The client still
+    /// logs in only once, because etcd's password check is deliberately slow.
+    PerRequest,
 }
 
 pub(crate) struct Connector {
@@ -61,11 +72,8 @@ impl Connector {
         Ok(Self { login, timeout: config.session.timeout, tls })
     }
 
-    /// Creates a client for `server`. The connection is lazy: no request is sent, except to log in.
-    ///
-    /// Like `etcdctl`, this continues without the login if etcd's authentication is off. Operators can then
-    /// give every client its login before they switch authentication on.
-    pub(crate) async fn connect(&self, server: &str) -> Result<(Client, Login), EtcdError> {
+    /// Returns a function that creates channels to `server`. Each channel connects on its first request.
+    fn channels(&self, server: &str) -> Result<impl Fn() -> transport::Channel + Clone + use<>, EtcdError> {
         // Without HTTP/2 pings, a stream to a stopped or partitioned server hangs forever. We cannot ping much more
         // often: etcd answers pings less than 5 s apart with GOAWAY (`grpc-keepalive-min-time`). The watch stream has
         // its own heartbeat, which detects a failure sooner.
@@ -74,20 +82,39 @@ impl Connector {
             .keep_alive_timeout(Duration::from_secs(3))
             .keep_alive_while_idle(true)
             .connect_timeout(self.timeout);
-        let channel = match self.tls.get(server).cloned() {
-            None => endpoint.connect_lazy(),
-            Some((tls, name)) => {
-                let mut tcp = HttpConnector::new();
-                tcp.set_nodelay(true);
-                tcp.set_connect_timeout(Some(self.timeout));
-                let handshake = move |stream: TokioIo<TcpStream>| async move {
-                    Ok::<_, BoxError>(TokioIo::new(tls.connect(name, stream.into_inner()).await?))
-                };
-                let endpoint = endpoint.origin(format!("https://{server}").parse()?);
-                endpoint.connect_with_connector_lazy(tcp.map_err(BoxError::from).and_then(handshake))
+        let (tls, timeout) = (self.tls.get(server).cloned(), self.timeout);
+        let origin = format!("https://{server}").parse()?;
+        let endpoint = if tls.is_some() { endpoint.origin(origin) } else { endpoint };
+        Ok(move || {
+            let Some((tls, name)) = tls.clone() else { return endpoint.connect_lazy() };
+            let mut tcp = HttpConnector::new();
+            tcp.set_nodelay(true);
+            tcp.set_connect_timeout(Some(timeout));
+            let handshake = move |stream: TokioIo<TcpStream>| async move {
+                Ok::<_, BoxError>(TokioIo::new(tls.connect(name, stream.into_inner()).await?))
+            };
+            endpoint.connect_with_connector_lazy(tcp.map_err(BoxError::from).and_then(handshake))
+        })
+    }
+
+    /// Creates a client for `server`. The connection is lazy: no request is sent, except to log in.
+    ///
+    /// Like `etcdctl`, this continues without the login if etcd's authentication is off. Operators can then
+    /// give every client its login before they switch authentication on.
+    pub(crate) async fn connect(
+        &self,
+        server: &str,
+        connections: Connections,
+    ) -> Result<(Client, Login), EtcdError> {
+        let channels = self.channels(server)?;
+        let channel = match connections {
+            Connections::Reused => Channel::Tonic(channels()),
+            Connections::PerRequest => {
+                let send = service_fn(move |request| channels().oneshot(request));
+                Channel::Custom(BoxCloneSyncService::new(send.map_err(BoxError::from)))
             }
         };
-        let client = |options| Client::from_channel(Channel::Tonic(channel.clone()), Some(options));
+        let client = |options| Client::from_channel(channel.clone(), Some(options));
         // Require an etcd leader. Otherwise a stream on a member without a leader would stay silent forever.
         let options = ConnectOptions::new().with_require_leader(true).with_auto_token_refresh(true);
         let Some((user, password)) = &self.login else {

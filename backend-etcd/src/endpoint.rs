@@ -17,7 +17,7 @@ use tokio::task::AbortHandle;
 use tokio::time::{Instant, timeout};
 
 use crate::config::{Config, SYNTAX};
-use crate::connector::{Connector, Login};
+use crate::connector::{Connections, Connector, Login};
 use crate::error;
 
 /// The timeout for connecting and logging in. After it, a new connection is attempted.
@@ -34,6 +34,7 @@ pub(crate) struct Endpoint {
     /// The source of the credentials. `None` for a client that the application provided, which is never
     /// replaced.
     source: Option<Arc<Credentials<Connector>>>,
+    connections: Connections,
     state: Mutex<State>,
 }
 
@@ -63,6 +64,7 @@ impl Endpoint {
             return Ok(vec![Arc::new(Self {
                 name: "the provided client's endpoints".into(),
                 source: None,
+                connections: Connections::Reused,
                 state,
             })]);
         }
@@ -81,9 +83,25 @@ impl Endpoint {
         };
         let credentials = Arc::new(Credentials::new(config.password.as_ref(), config.tls.as_ref(), build));
         credentials.check().await?;
-        let endpoint =
-            |name| Arc::new(Self { name, source: Some(credentials.clone()), state: Mutex::default() });
-        Ok(names.into_iter().map(endpoint).collect())
+        Ok(names.into_iter().map(|name| Self::new(name, &credentials, Connections::Reused)).collect())
+    }
+
+    fn new(name: String, source: &Arc<Credentials<Connector>>, connections: Connections) -> Arc<Self> {
+        Arc::new(Self { name, source: Some(source.clone()), connections, state: Mutex::default() })
+    }
+
+    /// Returns an endpoint for the same address that opens a connection for each request. Returns `None` for a client
+    /// that the application provided.
+    pub(crate) fn with_new_connections(&self) -> Option<Arc<Self>> {
+        Some(Self::new(self.name.clone(), self.source.as_ref()?, Connections::PerRequest))
+    }
+
+    /// Makes the next request open a new connection, unless the application provided the client.
+    pub(crate) fn disconnect(&self) {
+        if self.source.is_some() {
+            let mut state = self.state.lock();
+            (state.client, state.connector) = (None, None);
+        }
     }
 
     /// Returns the current client, if there is one.
@@ -213,7 +231,8 @@ impl Endpoint {
                 state.wrong_password = None;
             }
         }
-        Ok(self.client().expect("the client was provided by the application or built by the connector"))
+        // There is no client only if `disconnect` has just removed it.
+        self.client().ok_or_else(|| self.silence())
     }
 
     /// Builds a client. If etcd has just rejected this connector's password, returns that error again instead.
@@ -224,7 +243,7 @@ impl Endpoint {
         {
             return Err(error.clone());
         }
-        let built = connector.connect(&self.name).await;
+        let built = connector.connect(&self.name, self.connections).await;
         let built = built.map_err(|error| error::from_server(&self.name, error, Operation::Connect));
         let rejection = built.as_ref().err().filter(|error| error::is_wrong_password(error));
         self.state.lock().refused = rejection.map(|error| (connector.clone(), error.clone(), Instant::now()));

@@ -60,6 +60,7 @@
 
 #![forbid(unsafe_code)]
 
+mod address_check;
 mod backend;
 mod campaign;
 mod checkpoint;
@@ -79,6 +80,7 @@ mod revoker;
 mod servers;
 mod session;
 mod shared;
+mod version;
 mod watch;
 
 pub use config::Config;

@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use election_core::backend::{ErrorExt, RequestLimiter, Retry, ServerList, should_log};
@@ -51,6 +51,12 @@ impl Timeouts {
 /// servers paused, a third of all requests would hang.
 pub(crate) struct Servers {
     endpoints: ServerList<Arc<Endpoint>>,
+    /// The same addresses, with a new connection for each request. Empty if the address is not checked.
+    pub(crate) probes: Vec<Arc<Endpoint>>,
+    /// Whether the connections have served an earlier session.
+    pub(crate) had_session: AtomicBool,
+    /// Notified when all connections must be replaced.
+    pub(crate) reconnected: watch::Sender<()>,
     /// How many records a renewal moves to the new lease per transaction. Lowered when a server rejects a
     /// transaction as too large.
     pub(crate) batch: AtomicUsize,
@@ -75,8 +81,13 @@ impl Servers {
     /// Validates the settings, and prepares the connections. Sends no request.
     pub(crate) async fn new(config: &Config) -> Result<Arc<Self>> {
         config.validate()?;
+        let endpoints = Endpoint::all(config).await?;
+        let probed = endpoints.iter().filter(|_| config.check_address);
         Ok(Arc::new(Self {
-            endpoints: ServerList::new(Endpoint::all(config).await?),
+            probes: probed.filter_map(|endpoint| endpoint.with_new_connections()).collect(),
+            had_session: false.into(),
+            reconnected: watch::Sender::default(),
+            endpoints: ServerList::new(endpoints),
             batch: AtomicUsize::new(MAX_TXN_OPS),
             cluster: ClusterId::default(),
             joins: RequestLimiter::default(),
@@ -201,6 +212,13 @@ impl Servers {
     pub(crate) fn fail_over(&self, index: usize) {
         self.endpoints.fail_over(index);
         drop(self.endpoints[index].connect());
+    }
+
+    /// Replaces all connections, and checks again that the servers belong to one cluster.
+    pub(crate) fn reconnect(&self) {
+        self.endpoints.iter().for_each(|endpoint| endpoint.disconnect());
+        self.reconnected.send_replace(());
+        self.cluster.mismatch.notify_one();
     }
 
     /// Logs in again on every connected server, after etcd has rejected a request that was sent at time

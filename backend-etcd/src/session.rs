@@ -19,6 +19,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
@@ -40,7 +41,7 @@ use crate::record::{self, Record, Version};
 use crate::revoker::Revoker;
 use crate::servers::{self, Servers, Timeouts};
 use crate::shared::Etcd;
-use crate::{compaction, requests};
+use crate::{address_check, compaction, requests, version};
 
 /// Returns the timeout of one attempt to open a session. It is short enough that most of the TTL is left
 /// afterwards, and that three attempts on different servers fit in the configured timeout.
@@ -81,7 +82,15 @@ impl SessionService for Etcd {
             tracing::warn!(wanted = ?self.config.session.ttl, granted = ?granted.ttl, "etcd raised the TTL \
                 to the server's minimum: failover will be slower than configured");
         }
-        self.servers.compared(self.config.session.timeout / 3).await?;
+        let patience = self.config.session.timeout / 3;
+        let versions = async {
+            if !self.is_version_accepted.load(Ordering::SeqCst) {
+                let has_answer = version::check(&self.servers, patience.min(granted.ttl / 8)).await?;
+                self.is_version_accepted.store(has_answer, Ordering::SeqCst);
+            }
+            Ok(())
+        };
+        tokio::try_join!(self.servers.compared(patience), versions)?;
         let state = SessionState::new(Arc::new(BootClock), self.config.timing(granted.ttl), granted.sent);
         Ok(Session::new(state, granted.lease, granted.cluster))
     }
@@ -111,12 +120,15 @@ impl SessionService for Etcd {
         // session follows, no renewal would clear the flag, and other requests would keep waiting for it.
         let _clear = ClearOnDrop(&self.servers.renewal_is_late);
         let newest_election = || session.record(session.newest()).map(|record| record.election.clone());
-        let error = tokio::select! {
-            error = self.servers.cluster.lost(session.cluster, Operation::Renew) => error,
+        tokio::select! {
+            error = self.servers.cluster.lost(session.cluster, Operation::Renew) => {
+                tracing::error!(%error, "etcd: ending the session and its leaderships: a configured server now belongs to a different cluster");
+            }
+            () = Box::pin(address_check::until_moved(&self.servers, session, self.timeouts())) => {}
             never = compaction::monitor(self, newest_election) => never,
             never = deliver_requests(self, session) => never,
-        };
-        tracing::error!(%error, "etcd: ending the session and its leaderships: a configured server now belongs to a different cluster");
+        }
+        self.is_version_accepted.store(self.config.session.accept_data_loss, Ordering::SeqCst);
         session.state.end(Loss::SessionExpired);
     }
 
@@ -443,9 +455,9 @@ async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i
     let timeouts = Timeouts { attempt, total: attempt * 4 };
     let revocation = requests::revoke_all(servers.clone(), timeouts, session.take_revocable());
     // If this renewal gave up on a leader's record (for lack of permission, for example), that record is
-    // still on the old lease, and revoking the lease deletes it. Delay the revocation by the safety margin,
-    // so that the leader's last action can finish first.
-    let margin = state.margin_left();
+    // still on the old lease, and revoking the lease deletes it. Delay the revocation, so that the
+    // leader's last action can finish first.
+    let margin = state.handover_delay();
     tokio::spawn(async move {
         // Skip a zero-length sleep, which would still cost a wake-up.
         if !margin.is_zero() {

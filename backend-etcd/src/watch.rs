@@ -340,8 +340,12 @@ impl Task {
         tokio::pin!(tick);
         let server = stream.server;
         let opened = Instant::now();
+        let mut reconnected = self.servers.reconnected.subscribe();
         let result = loop {
             tokio::select! {
+                _ = reconnected.changed() => {
+                    break Err(error::new(ErrorKind::Unavailable, Operation::Observe).with_source("the address has moved"));
+                }
                 response = stream.next() => match response {
                     Ok(response) => {
                         if let Err(error) = self.dispatch(&stream, &response) {

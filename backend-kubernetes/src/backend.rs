@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use election_core::backend::{Backend, BackendConfig, LeaderFeed, RequestLimiter, Revoke, Sessions};
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_core::{Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Result, SessionOptions};
 use tokio::sync::Notify;
 
@@ -49,7 +49,7 @@ impl Backend for Kubernetes {
             owner,
             watch: tokio::spawn(elections.clone().run()).abort_handle(),
             elections,
-            waiters_due: Instant::now().into(),
+            waiters_due: RawInstant::now().into(),
             permissions,
             label,
             limiter: RequestLimiter::new(IN_FLIGHT),

@@ -9,7 +9,7 @@ use bytes::Bytes;
 use election_core::backend::{
     CandidateRecord, ErrorExt, Joined, Mailbox, Mutex, RequestLimiter, log_waiting,
 };
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
     Result,
@@ -134,7 +134,7 @@ impl CandidateRecord for Contender {
 
     async fn load_checkpoint(&self) -> Result<Checkpoint> {
         self.backend.limited(self.election.read()).await?;
-        self.election.view().lease.checkpoint()
+        self.election.view().checkpoint()
     }
 
     async fn save_checkpoint(&self, token: FencingToken, sequence: u64, value: Bytes) -> Result<()> {
@@ -234,7 +234,7 @@ impl Contender {
             let join = |lease: &mut ElectionLease, view: &View| {
                 if lease.position(&self.record).is_none() {
                     let must_wait = !lease.queue.is_empty() || !view.is_free();
-                    if Instant::now() < view.not_before || must_wait && !may_wait {
+                    if RawInstant::now() < view.not_before || must_wait && !may_wait {
                         return Ok(None);
                     }
                     let new_value = self.new_value.lock().as_deref().map(|value| ByteString(value.into()));
@@ -250,7 +250,7 @@ impl Contender {
                     self.has_joined.store(true, Ordering::SeqCst);
                     return Ok(self.lead_or_wait(claim.map(|token| (token, sent))));
                 }
-                None if may_wait || Instant::now() < self.election.view().not_before => {
+                None if may_wait || RawInstant::now() < self.election.view().not_before => {
                     return Ok(Joined::Behind(Wait::ToJoin));
                 }
                 None => self.session.store_value(&self.record, &self.value).await?,
@@ -287,7 +287,7 @@ impl Contender {
 
     /// Changes the Lease so that this candidate leads, if it is the candidate's turn. Returns the token.
     fn claim(&self, lease: &mut ElectionLease, view: &View) -> Option<FencingToken> {
-        match lease.position(&self.record).filter(|_| Instant::now() >= view.not_before)? {
+        match lease.position(&self.record).filter(|_| RawInstant::now() >= view.not_before)? {
             Position::Holder => lease.renew(),
             Position::Waiting(0) if view.is_free() => {
                 *self.expired.lock() = lease.holder_record().cloned();
@@ -348,7 +348,11 @@ async fn lead(backend: Arc<Kubernetes>, session: Arc<Session>, election: Arc<Ele
     tokio::select! {
         biased;
         _ = session.state.ended() => {}
-        () = deposed => session.depose(record.serial),
+        () = deposed => {
+            session.depose(record.serial);
+            // If the Lease was deleted, restore its checkpoint before a new process finds none. Later writes try again.
+            drop(election.update(|_, _| Ok(None::<()>)).await);
+        }
         never = waiters::remove_dead(&backend, &election, &record) => never,
     }
 }

@@ -2,14 +2,17 @@
 //!
 //! A save is a compare-and-swap on a version of the Lease in which the saving leader is the holder. A
 //! takeover or a later save replaces that version, so a save that arrives late fails and changes nothing.
+//!
+//! If the Lease is deleted or replaced, each process that had seen the checkpoint restores it with its next write,
+//! flagged as possibly stale.
 
 use std::time::Duration;
 
 use election_core::backend::Mutex;
 use election_core::clock::Instant;
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, Operation, Result};
+use tokio::time::sleep;
 
-use crate::clock::sleep_until;
 use crate::election::{MAX_BACKOFF_AFTER_SAVE, View};
 use crate::lease::ElectionLease;
 use crate::observe::{confirm_leader, read};
@@ -44,7 +47,7 @@ impl Pacer {
         let burst = self.0.lock().filter(|burst| Instant::now() < burst.ends);
         match burst {
             Some(burst) if Instant::now() < burst.began + BURST => return burst.began,
-            Some(burst) => sleep_until(burst.ends).await,
+            Some(burst) => sleep(burst.ends.saturating_duration_since(Instant::now())).await,
             None => {}
         }
         Instant::now()
@@ -63,7 +66,7 @@ impl Pacer {
 pub(crate) async fn get(backend: &Kubernetes, name: &ElectionName) -> Result<Checkpoint> {
     let election = backend.elections.peek(name);
     read(backend, &election).await?;
-    election.view().lease.checkpoint()
+    election.view().checkpoint()
 }
 
 pub(crate) async fn names(backend: &Kubernetes) -> Result<Vec<ElectionName>> {
@@ -75,12 +78,13 @@ pub(crate) async fn names(backend: &Kubernetes) -> Result<Vec<ElectionName>> {
 pub(crate) async fn remove(backend: &Kubernetes, name: &ElectionName) -> Result<bool> {
     let election = backend.elections.peek(name);
     read(backend, &election).await?;
+    election.forget_lost_checkpoint();
     let lease = election.view().lease;
     // A record without a token is a waiting candidate. The Lease does not show whether such a candidate has crashed.
     if lease.records().any(|record| record.token.is_none()) {
         let why = format!(
             "the election still has candidates, which would start without a checkpoint: stop them first. If they have all \
-             crashed, remove their records and the checkpoint with `kubectl delete lease {}`",
+             crashed, remove their records and the checkpoint with `kubectl annotate lease {} election/queue- election/checkpoint-`",
             election.name
         );
         return Err(Error::new(ErrorKind::Refused, Operation::Checkpoint).with_message(why));

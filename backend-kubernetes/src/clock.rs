@@ -3,7 +3,7 @@
 
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 
 /// The last second of the year 9999, which is the latest time that RFC 3339 can represent.
 const LAST_SECOND: u64 = 253_402_300_799;
@@ -27,9 +27,9 @@ pub(crate) fn whole_seconds(duration: Duration) -> i32 {
     i32::try_from(duration.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i32::MAX)
 }
 
-/// Sleeps until `instant` on the clock that session deadlines use.
-pub(crate) async fn sleep_until(instant: Instant) {
-    while Instant::now() < instant {
-        tokio::time::sleep(instant.saturating_duration_since(Instant::now())).await;
+/// Sleeps until `instant` on the clock of the expiry timers.
+pub(crate) async fn sleep_until(instant: RawInstant) {
+    while RawInstant::now() < instant {
+        tokio::time::sleep(instant.saturating_duration_since(RawInstant::now())).await;
     }
 }

@@ -29,7 +29,7 @@ const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(4
 /// | `h1:6443,h2:6443` | [`servers`](Self::servers) | the server of the kubeconfig or the pod |
 /// | `token_file=FILE` | [`token`](Self::token) | from the kubeconfig or the pod |
 /// | `ca`, `cert`, `key` | [`tls`](Self::tls) | from the kubeconfig or the pod |
-/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 15 s, a timeout of 4 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `accept_data_loss`, `session_file` | [`session`](Self::session) | a TTL of 15 s, a timeout of 4 s |
 /// | `namespace=jobs` | [`namespace`](Self::namespace) | from the pod or the kubeconfig's context, or else `default` |
 /// | `kubeconfig=FILE` | [`kubeconfig`](Self::kubeconfig) | `$KUBECONFIG`, `~/.kube/config`, or the pod's service account |
 /// | `context=NAME` | [`context`](Self::context) | the kubeconfig's current context |
@@ -223,7 +223,7 @@ impl Config {
     }
 
     pub(crate) fn timing(&self) -> Timing {
-        self.session.adjust(Timing::for_ttl(self.session.ttl))
+        self.session.adjust(Timing::for_ttl(self.session.ttl), 0)
     }
 }
 

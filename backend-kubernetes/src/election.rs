@@ -4,8 +4,8 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
 
-use election_core::clock::Instant;
-use election_core::{Backoff, Result, Timing, backend};
+use election_core::clock::{Instant, RawInstant};
+use election_core::{Backoff, Checkpoint, Result, Timing, backend};
 use futures::{StreamExt, stream};
 use tokio::sync::{Mutex, watch};
 use tokio::time::{sleep, timeout};
@@ -33,26 +33,40 @@ pub(crate) struct View {
     ///
     /// The timer starts when we *received* the first message that showed the holder's last renewal. The holder's own
     /// timer starts before it sent that renewal, so the holder's deadline is always earlier.
-    pub(crate) expires: Instant,
+    pub(crate) expires: RawInstant,
     /// Until when the holder counts as confirmed alive. We do not know exactly when the holder last renewed,
     /// so we assume an early time: the arrival of the last response or watch event before the one that showed
     /// the renewal. This instant is one TTL after that time.
-    pub(crate) confirmed_until: Instant,
+    pub(crate) confirmed_until: RawInstant,
     /// If the Lease was deleted or replaced, the time at which its former holder's leadership has certainly
     /// ended. This process neither joins nor leads before then.
-    pub(crate) not_before: Instant,
+    pub(crate) not_before: RawInstant,
+    /// A deleted or replaced version of the Lease, whose checkpoint the current version lacks.
+    lost: Option<Arc<ElectionLease>>,
     /// The version in which we first saw this holder.
     pub(crate) holder_since: u64,
     /// The revision of the cluster at which `lease` was current, or 0 before the first message.
     revision: u64,
-    received: Instant,
+    received: RawInstant,
 }
 
 impl View {
     /// Returns whether the holder is absent or has expired. If so, the first waiting candidate may become the
     /// holder with a write that replaces this version.
     pub(crate) fn is_free(&self) -> bool {
-        self.lease.holder.is_none() || Instant::now() >= self.expires
+        self.lease.holder.is_none() || RawInstant::now() >= self.expires
+    }
+
+    /// Returns the checkpoint, even if it was lost and has yet to be restored.
+    pub(crate) fn checkpoint(&self) -> Result<Checkpoint> {
+        self.restored().checkpoint()
+    }
+
+    /// Returns a copy of the Lease, with any lost checkpoint put back.
+    fn restored(&self) -> ElectionLease {
+        let mut lease = ElectionLease::clone(&self.lease);
+        self.lost.iter().for_each(|lost| lease.restore_checkpoint(lost));
+        lease
     }
 }
 
@@ -80,12 +94,13 @@ pub(crate) struct Election {
 
 impl Election {
     pub(crate) fn new(name: String, api: Api, timing: Timing) -> Arc<Self> {
-        let never = Instant::from_nanos(0);
+        let never = RawInstant::from_nanos(0);
         let view = View {
             lease: Arc::default(),
             expires: never,
             confirmed_until: never,
             not_before: never,
+            lost: None,
             holder_since: 0,
             revision: 0,
             received: never,
@@ -117,6 +132,11 @@ impl Election {
         self.is_stale.store(true, Ordering::SeqCst);
     }
 
+    /// Keeps this process from restoring a checkpoint that was lost with its Lease.
+    pub(crate) fn forget_lost_checkpoint(&self) {
+        self.view.send_modify(|view| view.lost = None);
+    }
+
     /// Updates the view with the Lease at `revision`, unless the view is already as recent.
     ///
     /// `read_sent` is the send time of a linearizable read. A read sent after the view's last update is accepted even
@@ -125,10 +145,10 @@ impl Election {
         &self,
         object: Option<Lease>,
         revision: u64,
-        read_sent: Option<Instant>,
+        read_sent: Option<RawInstant>,
     ) -> Result<()> {
         let lease = object.map(ElectionLease::parse).transpose()?.unwrap_or_default();
-        let now = Instant::now();
+        let now = RawInstant::now();
         self.view.send_if_modified(|view| {
             if revision <= view.revision && read_sent.is_none_or(|sent| sent <= view.received) {
                 return false;
@@ -146,6 +166,10 @@ impl Election {
                 // The Lease was deleted or replaced. Its holder may have renewed just before, and may not know yet.
                 view.not_before = view.not_before.max(now + self.expiry_wait(old));
             }
+            if !lease.descends_from(old) && view.lost.is_none() {
+                view.lost = Some(old.clone());
+            }
+            view.lost.take_if(|lost| !lease.lacks_checkpoint_of(lost));
             if !old.has_same_renewal(&lease) {
                 view.expires = now + self.expiry_wait(&lease);
                 view.confirmed_until = previous.map_or(now, |previous| previous + self.expiry_wait(&lease));
@@ -168,7 +192,8 @@ impl Election {
     /// Applies `change` to the Lease and writes the result, unless `change` returns `None`. After a conflict,
     /// `change` is applied again to the newer version, so it must allow for an earlier attempt having taken effect.
     ///
-    /// On success, no earlier write of this process can still take effect.
+    /// A lost checkpoint is restored even if `change` returns `None`. On success, no earlier write of this process
+    /// can still take effect.
     pub(crate) async fn update<T>(
         &self,
         mut change: impl FnMut(&mut ElectionLease, &View) -> Result<Option<T>>,
@@ -185,7 +210,7 @@ impl Election {
             }
             before = self.view().lease;
             drop(self.renewing.lock().await);
-            let slow = Instant::now() + self.timing.ttl / SLOW_WRITES_PER_TTL;
+            let slow = RawInstant::now() + self.timing.ttl / SLOW_WRITES_PER_TTL;
             let mut is_urgent = true;
             let mut change = |lease: &mut ElectionLease, view: &View| {
                 change(lease, view).inspect(|_| is_urgent = !lease.has_same_renewal(&view.lease))
@@ -193,7 +218,7 @@ impl Election {
             if let Some(written) = self.attempt(&self.api, &mut change).await? {
                 return Ok(written);
             }
-            if !is_urgent && Instant::now() >= slow {
+            if !is_urgent && RawInstant::now() >= slow {
                 // Release the lock while waiting, because a resignation may need it.
                 drop(turn);
                 self.give_way().await;
@@ -208,7 +233,7 @@ impl Election {
     /// not live.
     ///
     /// Errors are ignored: an observer may lack the permission, and the election's next candidate deletes the Lease.
-    pub(crate) async fn delete_if_unused(&self, read_sent: Option<Instant>) {
+    pub(crate) async fn delete_if_unused(&self, read_sent: Option<RawInstant>) {
         let View { lease, expires, .. } = self.view();
         let is_free = lease.holder.is_none() || read_sent.is_some_and(|sent| sent >= expires);
         if lease.is_temporary() && is_free && lease.queue.is_empty() {
@@ -239,20 +264,21 @@ impl Election {
             self.read_through(api).await?;
         }
         let view = self.view();
-        let mut lease = ElectionLease::clone(&view.lease);
+        view.lease.check_format()?;
+        let mut lease = view.restored();
         let version = lease.version;
         let exists = lease.uid().is_some();
         let changed = change(&mut lease, &view)?;
         // An earlier write that got no response may still be applied. In that case, write even if nothing has
         // changed: the new version makes that write's compare-and-swap fail.
         let is_in_doubt = exists && self.attempted.load(Ordering::SeqCst) == version;
-        if changed.is_none() && !is_in_doubt {
+        if changed.is_none() && !is_in_doubt && view.lost.is_none() {
             return Ok(Some(None));
         }
         // Renewals, takeovers and resignations are urgent. All other writes change only annotations.
         let is_urgent = !lease.has_same_renewal(&view.lease);
         let sent = Instant::now();
-        let slow = sent + self.timing.ttl / SLOW_WRITES_PER_TTL;
+        let slow = RawInstant::now() + self.timing.ttl / SLOW_WRITES_PER_TTL;
         let stored = if exists {
             self.attempted.store(version, Ordering::SeqCst);
             tokio::select! {
@@ -265,7 +291,8 @@ impl Election {
         } else {
             // Create the Lease without a holder. A leader's token is the `resourceVersion` that its write
             // replaces, and a create replaces none, so electing a leader takes a second write.
-            let metadata = ObjectMeta { name: self.name.clone(), ..ObjectMeta::default() };
+            let annotations = view.restored().into_annotations();
+            let metadata = ObjectMeta { name: self.name.clone(), annotations, ..ObjectMeta::default() };
             api.create(&Lease { metadata, spec: None }).await?
         };
         let Some(stored) = stored else {
@@ -281,7 +308,7 @@ impl Election {
 
     /// Waits until the instant `slow`, and then until another write has replaced the version `lease`. Only a
     /// write that changes just annotations counts, such as a join or a checkpoint save.
-    async fn overtaken(&self, lease: &ElectionLease, slow: Instant) {
+    async fn overtaken(&self, lease: &ElectionLease, slow: RawInstant) {
         sleep_until(slow).await;
         let is_overtaken =
             |view: &View| view.lease.version != lease.version && view.lease.has_same_renewal(lease);
@@ -299,7 +326,7 @@ impl Election {
     }
 
     async fn read_through(&self, api: &Api) -> Result<()> {
-        let sent = Instant::now();
+        let sent = RawInstant::now();
         let (mut leases, revision) = api.list(Selector::Name(&self.name)).await?;
         self.learn(leases.pop(), revision, Some(sent))
     }

@@ -1,9 +1,11 @@
 //! [`ElectionLease`]: the parsed contents of an election's Lease, and the changes that candidates make to it.
 //! This module does no I/O.
 
+use std::collections::BTreeMap;
+use std::ops::Not;
 use std::time::Duration;
 
-use election_core::backend::ErrorExt;
+use election_core::backend::{ErrorExt, unknown_format};
 use election_core::{Checkpoint, ElectionName, ErrorKind, FencingToken, Result};
 use serde::{Deserialize, Serialize};
 
@@ -24,6 +26,8 @@ const REPLACES: &str = "election/replaces";
 const NAME: &str = "election/name";
 /// The annotation with the last save of the checkpoint.
 const CHECKPOINT: &str = "election/checkpoint";
+/// The annotation with which a later version marks a Lease that this version must not use. Format 1 does not write it.
+const FORMAT: &str = "election/format";
 
 /// Kubernetes limits an object's annotations to 256 KiB. This lower limit for the queue leaves room for the
 /// holder's largest possible value and for the checkpoint.
@@ -69,6 +73,9 @@ struct Save {
     token: FencingToken,
     sequence: u64,
     value: ByteString,
+    /// Whether the Lease was deleted or replaced, and a process put back the last save that it had seen.
+    #[serde(default, skip_serializing_if = "Not::not")]
+    restored: bool,
 }
 
 impl Record {
@@ -158,6 +165,19 @@ impl ElectionLease {
             annotations.insert(QUEUE.into(), to_json(&self.queue));
         }
         self.object
+    }
+
+    pub(crate) fn into_annotations(self) -> BTreeMap<String, String> {
+        self.object.metadata.annotations
+    }
+
+    /// Fails if a later version of the library has marked the Lease. [`parse`](Self::parse) accepts such a Lease,
+    /// because it must not disturb the other elections in the namespace.
+    pub(crate) fn check_format(&self) -> Result<()> {
+        let format = self.object.metadata.annotations.get(FORMAT).filter(|format| *format != "1");
+        format.map_or(Ok(()), |format| {
+            Err(unknown_format(&format!("the Lease {}", self.object.metadata.name), format))
+        })
     }
 
     /// Returns the Lease's UID, or `None` if the Lease does not exist.
@@ -342,8 +362,9 @@ impl ElectionLease {
     /// Returns the checkpoint. A damaged checkpoint is an error, because a leader that treated it as absent would
     /// repeat its predecessors' work.
     pub(crate) fn checkpoint(&self) -> Result<Checkpoint> {
+        self.check_format()?;
         match self.last_save() {
-            Some(save) => Ok(Checkpoint::new(save.value.0, save.token)),
+            Some(save) => Ok(Checkpoint::new(save.value.0, save.token).stale_if(save.restored)),
             None if !self.has_checkpoint() => Ok(Checkpoint::default()),
             None => {
                 let lease = &self.object.metadata.name;
@@ -360,9 +381,29 @@ impl ElectionLease {
     /// this or a higher `sequence` number.
     pub(crate) fn save_checkpoint(&mut self, token: FencingToken, sequence: u64, value: &[u8]) {
         if self.last_save().is_none_or(|last| last.token != token || last.sequence < sequence) {
-            let save = Save { token, sequence, value: ByteString(value.into()) };
+            let save = Save { token, sequence, value: ByteString(value.into()), restored: false };
             self.object.metadata.annotations.insert(CHECKPOINT.into(), to_json(&save));
         }
+    }
+
+    /// Returns whether `lost`, an earlier version of the Lease, has a later save than this version.
+    pub(crate) fn lacks_checkpoint_of(&self, lost: &Self) -> bool {
+        let Some(saved) = lost.last_save() else { return false };
+        // A lower version means that the cluster was restored from a backup. Tokens then no longer order the saves.
+        let is_older = |own: Save| {
+            self.version > lost.version && (own.token, own.sequence) < (saved.token, saved.sequence)
+        };
+        !self.has_checkpoint() || self.last_save().is_some_and(is_older)
+    }
+
+    /// Copies the checkpoint of `lost`, and flags it: this process may have missed the last saves before the loss.
+    pub(crate) fn restore_checkpoint(&mut self, lost: &Self) {
+        let annotations = &mut self.object.metadata.annotations;
+        annotations.extend(
+            lost.last_save().map(|save| (CHECKPOINT.into(), to_json(&Save { restored: true, ..save }))),
+        );
+        annotations
+            .extend(lost.object.metadata.annotations.get(NAME).map(|name| (NAME.into(), name.clone())));
     }
 
     /// Removes the checkpoint. Returns `None` if there was no checkpoint.

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use bytes::Bytes;
 use election_core::backend::LeaderFeed;
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_core::{CandidateStatus, ElectionName, FencingToken, Leader, Result};
 use tokio::sync::Notify;
 
@@ -22,7 +22,7 @@ use crate::{session_leases, waiters};
 /// A crashed leader without a successor stays in the Lease. That leader counts as expired only if a read
 /// shows no renewal, and the read was sent after the leader's TTL had run out. A lack of watch events is not
 /// enough, because the watch itself may be stuck.
-fn leader(view: &View, read_sent: Instant) -> Option<Leader> {
+fn leader(view: &View, read_sent: RawInstant) -> Option<Leader> {
     match view.lease.holder.as_ref().filter(|_| read_sent < view.expires)? {
         Holder::Ours(record) => {
             let value = record.value.clone().unwrap_or_default().0;
@@ -42,13 +42,13 @@ fn leader(view: &View, read_sent: Instant) -> Option<Leader> {
 
 /// Returns whether candidates are waiting while no live holder exists to remove dead candidates from the
 /// queue.
-fn is_unattended(view: &View, now: Instant) -> bool {
+fn is_unattended(view: &View, now: RawInstant) -> bool {
     !view.lease.queue.is_empty() && (view.lease.holder_record().is_none() || now >= view.expires)
 }
 
 /// Brings the view up to date. Returns an instant before the read was sent.
-pub(crate) async fn read(backend: &Kubernetes, election: &Election) -> Result<Instant> {
-    let sent = Instant::now();
+pub(crate) async fn read(backend: &Kubernetes, election: &Election) -> Result<RawInstant> {
+    let sent = RawInstant::now();
     backend.retried(|| election.read()).await?;
     Ok(sent)
 }
@@ -99,7 +99,7 @@ pub(crate) async fn watch_queue(backend: &Kubernetes, name: &ElectionName, chang
     // Ignore watch failures from before this read.
     failures.mark_unchanged();
     let mut last: Option<(Arc<ElectionLease>, bool)> = None;
-    let mut next_check = Instant::now();
+    let mut next_check = RawInstant::now();
     loop {
         let view = views.borrow_and_update().clone();
         let is_free = view.is_free();
@@ -113,8 +113,8 @@ pub(crate) async fn watch_queue(backend: &Kubernetes, name: &ElectionName, chang
             () = sleep_until(view.expires), if !is_free => changed.notify_one(),
             // With no live holder, a waiting candidate's death causes no write. Make the caller list the candidates
             // periodically, which detects it.
-            () = sleep_until(next_check), if is_unattended(&view, Instant::now()) => {
-                next_check = Instant::now() + backend.timing.ttl / 2;
+            () = sleep_until(next_check), if is_unattended(&view, RawInstant::now()) => {
+                next_check = RawInstant::now() + backend.timing.ttl / 2;
                 changed.notify_one();
             }
             _ = failures.changed() => failures.borrow().clone().map_or(Ok(()), Err)?,
@@ -124,7 +124,7 @@ pub(crate) async fn watch_queue(backend: &Kubernetes, name: &ElectionName, chang
 }
 
 pub(crate) async fn leaders(backend: &Kubernetes, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
-    let sent = Instant::now();
+    let sent = RawInstant::now();
     let elections = backend.retried(|| backend.elections.read_all()).await?;
     let entry = |election: &Arc<Election>| {
         let view = election.view();
@@ -146,7 +146,7 @@ pub(crate) async fn confirm_leader(backend: &Kubernetes, name: &ElectionName) ->
             election.delete_if_unused(Some(sent)).await;
             return Ok(false);
         }
-        if Instant::now() < view.confirmed_until {
+        if RawInstant::now() < view.confirmed_until {
             return Ok(true);
         }
         tokio::select! {

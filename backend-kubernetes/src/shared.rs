@@ -4,7 +4,7 @@ use std::fmt;
 use std::sync::Arc;
 
 use election_core::backend::RequestLimiter;
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_core::{Result, SessionOptions, Timing};
 use tokio::sync::Mutex;
 use tokio::task::AbortHandle;
@@ -26,7 +26,7 @@ pub struct Kubernetes {
     /// The task that watches the elections.
     pub(crate) watch: AbortHandle,
     /// When to read the session Leases of the waiting candidates again. The mutex is held during that read.
-    pub(crate) waiters_due: Mutex<Instant>,
+    pub(crate) waiters_due: Mutex<RawInstant>,
     pub(crate) permissions: Permissions,
     pub(crate) label: Option<Arc<LeaderLabel>>,
     /// Limits the requests in flight, because each takes a connection. Renewals have a separate limit.

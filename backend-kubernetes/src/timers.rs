@@ -2,7 +2,7 @@
 
 use std::collections::{BTreeSet, HashMap};
 
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 
 use crate::lease::{ElectionLease, Record};
 
@@ -17,14 +17,14 @@ struct Timer {
     /// The last version that we saw of the session's Lease.
     version: Option<String>,
     /// When we first saw that version.
-    since: Instant,
+    since: RawInstant,
     has_expired: bool,
 }
 
 impl Timers {
     /// Records the version of a session's Lease, from a read that was sent at `sent`.
-    pub(crate) fn note(&mut self, record: &Record, version: Option<&String>, sent: Instant) {
-        let start = || Timer { version: version.cloned(), since: Instant::now(), has_expired: false };
+    pub(crate) fn note(&mut self, record: &Record, version: Option<&String>, sent: RawInstant) {
+        let start = || Timer { version: version.cloned(), since: RawInstant::now(), has_expired: false };
         let timer = self.0.entry(record.key()).or_insert_with(start);
         // A deleted Lease does not count as a renewal. A candidate of another election deletes the session's
         // Lease when it finds that the session has expired.

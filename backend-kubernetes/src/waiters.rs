@@ -13,7 +13,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::{ErrorExt, should_log};
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_core::{Error, Result};
 use tokio::time::sleep;
 
@@ -55,9 +55,9 @@ pub(crate) async fn alive<'a>(
 
 /// Updates all timers, unless another candidate of this process has done so within `interval`. Returns when the
 /// next update is due.
-async fn read_if_due(backend: &Kubernetes, interval: Duration) -> Instant {
+async fn read_if_due(backend: &Kubernetes, interval: Duration) -> RawInstant {
     let mut due = backend.waiters_due.lock().await;
-    if Instant::now() >= *due {
+    if RawInstant::now() >= *due {
         // Include the elections in which this process has no candidate. A member of a shard group joins a
         // shard's queue only after another member has died, and its timers for that queue should already be
         // running by then.
@@ -67,7 +67,7 @@ async fn read_if_due(backend: &Kubernetes, interval: Duration) -> Instant {
         }
         // Count from the response, as the expiry timers do. `interval` is half a TTL, so a timer that this
         // read has started runs out just before the read after next, which then detects the expiry.
-        *due = Instant::now() + interval;
+        *due = RawInstant::now() + interval;
     }
     *due
 }
@@ -78,7 +78,7 @@ async fn read(backend: &Kubernetes, elections: &[Arc<Election>]) -> Result<()> {
     for election in elections {
         sessions.extend(waiting(&election.view().lease).map(|record| record.session.clone()));
     }
-    let sent = Instant::now();
+    let sent = RawInstant::now();
     let versions = backend.retried(|| session_leases::versions(&backend.api, &sessions)).await?;
     for election in elections {
         let lease = election.view().lease;

@@ -15,7 +15,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
 use election_core::backend::{ErrorExt, Mutex, should_log};
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_core::{Backoff, ElectionName, Error, Result, Timing};
 use futures::StreamExt;
 use futures::future::join;
@@ -152,7 +152,7 @@ impl Elections {
                     || is_watching_namespace && view.lease.holder.is_some()
                     // After a Lease was deleted, new campaigns must wait for its former holder to expire, even if all
                     // campaigns that saw the deletion have ended.
-                    || Instant::now() < view.not_before;
+                    || RawInstant::now() < view.not_before;
                 std::mem::replace(&mut known.is_recent, is_needed) || is_needed
             });
         }
@@ -216,9 +216,9 @@ impl Elections {
     async fn keep_watching(&self, selector: Selector<'_>) {
         let mut backoff = Backoff::default();
         loop {
-            let began = Instant::now();
+            let began = RawInstant::now();
             match self.watch(selector).await {
-                Ok(()) if Instant::now() > began + Duration::from_secs(1) => backoff.reset(),
+                Ok(()) if RawInstant::now() > began + Duration::from_secs(1) => backoff.reset(),
                 Ok(()) => sleep(backoff.next_delay()).await,
                 Err(error) => {
                     if should_log(&error.reason()) {
@@ -258,7 +258,7 @@ impl Elections {
 
     /// Updates all views. Returns the highest version among the Leases, and the revision of the list.
     async fn list(&self, selector: Selector<'_>) -> Result<(u64, u64)> {
-        let sent = Instant::now();
+        let sent = RawInstant::now();
         let (leases, read_at) = self.api.list(selector).await?;
         let versions =
             leases.iter().filter_map(|lease| revision(lease.metadata.resource_version.as_deref()).ok());

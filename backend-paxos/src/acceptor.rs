@@ -12,7 +12,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_embedded::state_machine::{Incarnation, Member, NodeId, Outcome, Replica, State};
 use rand::RngExt;
 use tokio::sync::watch;
@@ -46,13 +46,13 @@ pub(crate) struct Acceptor {
     current: IncarnationState,
     /// The latest time at which this member id may have voted. A new process must assume that its predecessor
     /// voted right until the new process started.
-    last_vote: Instant,
+    last_vote: RawInstant,
     /// The highest command index that this process has seen, even before the group was last bootstrapped.
     highest: Index,
     /// The proposer that this acceptor follows, and when it last heard from that proposer. Safety does not
     /// depend on these two fields.
     leader: watch::Sender<Option<Ballot>>,
-    last_heard: Instant,
+    last_heard: RawInstant,
     /// A reference count: [`keep_log`](Self::keep_log) hands out one clone for each member that is catching
     /// up.
     catching_up: Arc<()>,
@@ -82,7 +82,7 @@ struct IncarnationState {
 
 impl Acceptor {
     /// Creates the acceptor of a process that starts at `now`.
-    pub(crate) fn new(id: NodeId, members: Vec<Member>, replica: Replica, now: Instant) -> Self {
+    pub(crate) fn new(id: NodeId, members: Vec<Member>, replica: Replica, now: RawInstant) -> Self {
         let current = IncarnationState { incarnation: rand::rng().random(), ..Default::default() };
         let leader = watch::Sender::new(None);
         Self {
@@ -99,7 +99,7 @@ impl Acceptor {
     }
 
     /// Answers a request. `now` must be read after the request has arrived.
-    pub(crate) fn handle(&mut self, request: &Request, now: Instant) -> Reply {
+    pub(crate) fn handle(&mut self, request: &Request, now: RawInstant) -> Reply {
         let answer = match request {
             Request::Poll => Answer::Polled {
                 leaderless: self.leader().is_none(),
@@ -118,7 +118,7 @@ impl Acceptor {
 
     /// Phase 1b: promises to accept nothing below `ballot`, and reports the proposal that this acceptor has
     /// accepted.
-    fn prepare(&mut self, ballot: Ballot, index: Index, now: Instant) -> Answer {
+    fn prepare(&mut self, ballot: Ballot, index: Index, now: RawInstant) -> Answer {
         // An acceptor that is ahead of the proposer must refuse, because it has discarded the proposal that
         // it accepted in the proposer's instance. An acceptor that is behind may promise, because it has
         // accepted nothing there.
@@ -137,7 +137,7 @@ impl Acceptor {
         ballot: Ballot,
         proposal: Option<&Proposal>,
         chosen: &Chosen,
-        now: Instant,
+        now: RawInstant,
     ) -> Answer {
         // If this acceptor follows no proposer, join the sender's group. This is how a restarted process, or
         // a process that was left out of a bootstrap, finds the running group.
@@ -170,7 +170,7 @@ impl Acceptor {
     ///
     /// Every message from a proposer raises the promise, not just `Prepare`. Otherwise an acceptor that
     /// missed phase 1 could replace its accepted proposal with an older proposal.
-    fn promise(&mut self, ballot: Ballot, now: Instant) -> bool {
+    fn promise(&mut self, ballot: Ballot, now: RawInstant) -> bool {
         if ballot.founding != self.current.promised.founding || ballot < self.current.promised {
             return false;
         }
@@ -246,7 +246,7 @@ impl Acceptor {
         index: Index,
         seats: Seats,
         state: State,
-        now: Instant,
+        now: RawInstant,
     ) -> bool {
         if !self.promise(ballot, now) {
             return false;
@@ -268,7 +268,13 @@ impl Acceptor {
 
     /// Handles an invitation to bootstrap a new group. The acceptor leaves its old group only if no lease can
     /// still depend on its votes: see [`crate::founding`].
-    fn found(&mut self, founding: FoundingId, founder: NodeId, founders: &Founders, now: Instant) -> Answer {
+    fn found(
+        &mut self,
+        founding: FoundingId,
+        founder: NodeId,
+        founders: &Founders,
+        now: RawInstant,
+    ) -> Answer {
         if !self.is_silent(now) {
             return Answer::Refused;
         }
@@ -290,7 +296,7 @@ impl Acceptor {
 
     /// Returns whether at least `MAX_TTL` has passed since this member id last voted. If so, every lease that
     /// its votes confirmed has expired. Promises do not count as votes, because they confirm no lease.
-    fn is_silent(&self, now: Instant) -> bool {
+    fn is_silent(&self, now: RawInstant) -> bool {
         now >= self.last_vote + MAX_TTL
     }
 
@@ -308,7 +314,7 @@ impl Acceptor {
     /// Acts as if this member had voted at `until`, which postpones any bootstrap until `MAX_TTL` after that
     /// time. Call this when another process may vote until then: a previous process with this id, or a member
     /// with a different member list.
-    pub(crate) fn assume_vote(&mut self, until: Instant) {
+    pub(crate) fn assume_vote(&mut self, until: RawInstant) {
         self.last_vote = self.last_vote.max(until);
     }
 
@@ -317,7 +323,7 @@ impl Acceptor {
         self.highest = self.highest.max(index);
     }
 
-    fn follow(&mut self, ballot: Ballot, now: Instant) {
+    fn follow(&mut self, ballot: Ballot, now: RawInstant) {
         self.leader.send_if_modified(|leader| leader.replace(ballot) != Some(ballot));
         self.last_heard = now;
     }
@@ -336,7 +342,7 @@ impl Acceptor {
         self.leader.subscribe()
     }
 
-    pub(crate) fn last_heard(&self) -> Instant {
+    pub(crate) fn last_heard(&self) -> RawInstant {
         self.last_heard
     }
 

@@ -18,7 +18,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::{Mutex, align_nearest, should_log};
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_embedded::network::{CallError, Failure, HandshakeError, Request, Response, Sender};
 use election_embedded::state_machine::NodeId;
 use futures::future::join_all;
@@ -129,7 +129,7 @@ impl AddressCheck {
     /// different member list may belong to a group that still renews sessions. If a new group started now,
     /// an election could have a leader in each group.
     fn put_off_founding(&self) {
-        self.ctx.acceptor().assume_vote(Instant::now() + INTERVAL * 2);
+        self.ctx.acceptor().assume_vote(RawInstant::now() + INTERVAL * 2);
     }
 
     /// Returns the nonce of the process that answers at the address of `node` now.

@@ -23,6 +23,11 @@ pub type Paxos = Embedded<Config>;
 impl GroupConfig for Config {
     const BACKEND: &'static str = BACKEND;
 
+    const VOLATILITY: Option<&'static str> = Some(
+        "Paxos keeps checkpoints only in memory, and loses them when a majority of its members restart: use Raft, or keep \
+         the progress in your own database",
+    );
+
     fn group(&self) -> Group<'_> {
         self.group()
     }

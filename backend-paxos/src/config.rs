@@ -42,7 +42,7 @@ pub(crate) const LIST_SEPARATOR: &str = " with the member list ";
 /// | `epoch=1` | [`NodeConfig::epoch`] | `0` |
 /// | `profile=fast` | [`with_profile`](Self::with_profile) | `default`; `fast` with a `ttl` below 2 s |
 /// | `heartbeat=30ms` | [`heartbeat`](Self::heartbeat) | the profile's |
-/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 10 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `accept_data_loss`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 10 s |
 ///
 /// ```
 /// let config: election_paxos::Config = "paxos://127.0.0.1:7001,127.0.0.1:7002?node=1&ttl=1s".parse()?;

@@ -6,7 +6,7 @@ use std::time::Duration;
 
 use bytes::Bytes;
 use election_core::backend::should_log;
-use election_core::clock::{Instant, unix_micros};
+use election_core::clock::{RawInstant, unix_micros};
 use election_embedded::network::{
     self, BootInfo, CallError, Failure, Hello, NodeClient, NodeClientConfig, Response, Security, Sender,
 };
@@ -50,7 +50,7 @@ impl Context {
     pub(crate) fn new(config: Config, own: &NodeConfig, security: &Security) -> Self {
         let id = own.id;
         let replica = Replica::default();
-        let acceptor = Acceptor::new(id, config.voters(), replica.clone(), Instant::now());
+        let acceptor = Acceptor::new(id, config.voters(), replica.clone(), RawInstant::now());
         let mut ctx = Self {
             id,
             ids: config.group().by_id().into_keys().collect(),
@@ -105,7 +105,7 @@ impl Context {
 
     /// Passes a request to this member's acceptor.
     pub(crate) fn handle(&self, request: &Request) -> Reply {
-        self.acceptor().handle(request, Instant::now())
+        self.acceptor().handle(request, RawInstant::now())
     }
 
     pub(crate) fn is_majority(&self, count: usize) -> bool {

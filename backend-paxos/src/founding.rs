@@ -30,7 +30,7 @@
 use std::time::Duration;
 
 use election_core::backend::{align_nearest, should_log};
-use election_core::clock::Instant;
+use election_core::clock::{Instant, RawInstant};
 use election_embedded::state_machine::State;
 use futures::StreamExt;
 use futures::stream::FuturesUnordered;
@@ -89,7 +89,7 @@ pub(crate) async fn found(ctx: &Context, founders: Founders) -> Option<Ballot> {
     (Instant::now() < started + MAX_TTL).then_some(())?;
     let ballot = Ballot { founding, round: 1, node: ctx.id, incarnation: own.incarnation };
     let founders: Vec<_> = seats.keys().copied().collect();
-    ctx.acceptor().install(ballot, index, seats, State::default(), Instant::now()).then_some(())?;
+    ctx.acceptor().install(ballot, index, seats, State::default(), RawInstant::now()).then_some(())?;
     tracing::info!(name: "paxos.founded", node = ctx.id, founding, ?founders, index, "bootstrapped a new Paxos group");
     metrics::count(metrics::FOUNDINGS);
     Some(ballot)

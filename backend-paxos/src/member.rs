@@ -5,7 +5,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use election_core::backend::{ErrorExt, align_nearest};
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_core::{Error, ErrorKind, Operation, Result};
 use election_embedded::host::{MemberRuntime, host};
 use election_embedded::network::{LocalNode, Security, warn_while_slow};
@@ -156,7 +156,7 @@ async fn run(
     service.has_port.store(true, Ordering::SeqCst);
     drop(refused);
     // A previous process with this id may have held the port, and voted, until just now.
-    ctx.acceptor().assume_vote(Instant::now());
+    ctx.acceptor().assume_vote(RawInstant::now());
     tracing::info!(
         node = ctx.id,
         "joining the Paxos group, or bootstrapping a new group in {MAX_TTL:?} if none exists"

@@ -10,7 +10,7 @@ use std::sync::{Arc, MutexGuard};
 use std::time::Duration;
 
 use election_core::backend::align_down;
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_embedded::network::Failure;
 use election_embedded::server::expire_sessions;
 use election_embedded::state_machine::{Command, Incarnation, NodeId, Outcome};
@@ -56,7 +56,7 @@ struct Vote {
     sequence: u64,
     /// See [`Answer::Voted`].
     through: Index,
-    received: Instant,
+    received: RawInstant,
 }
 
 #[derive(Debug, Default)]
@@ -68,7 +68,7 @@ struct Tally {
     receiving: Seats,
     /// When each acceptor last acknowledged the ballot without voting, because it was behind or because a
     /// large message was in flight.
-    contacts: BTreeMap<NodeId, (Incarnation, Instant)>,
+    contacts: BTreeMap<NodeId, (Incarnation, RawInstant)>,
 }
 
 impl Tally {
@@ -248,7 +248,7 @@ impl Proposer {
         let mut acceptor = self.acceptor()?;
         let index = acceptor.index()?;
         let reply =
-            acceptor.handle(&self.request(batch, Chosen { index, missed: Vec::new() }), Instant::now());
+            acceptor.handle(&self.request(batch, Chosen { index, missed: Vec::new() }), RawInstant::now());
         self.sequence.send_modify(|sequence| *sequence += 1);
         let sequence = *self.sequence.borrow();
         self.record(self.ctx.id, sequence, &reply).map(|_| (sequence, index))
@@ -264,7 +264,7 @@ impl Proposer {
     /// Records `reply` if it is a vote, and returns the index up to which the acceptor has all batches.
     fn record(&self, node: NodeId, sequence: u64, reply: &Reply) -> Option<Index> {
         let Answer::Voted { through } = reply.answer else { return None };
-        let vote = Vote { incarnation: reply.incarnation, sequence, through, received: Instant::now() };
+        let vote = Vote { incarnation: reply.incarnation, sequence, through, received: RawInstant::now() };
         self.tally.send_modify(|tally| {
             tally.votes.insert(node, vote);
             if !tally.is_seated(node, &vote) {
@@ -279,7 +279,7 @@ impl Proposer {
     fn record_contact(&self, node: NodeId, reply: &Reply) {
         if reply.promised == self.ballot {
             self.tally
-                .send_modify(|tally| tally.contacts.extend([(node, (reply.incarnation, Instant::now()))]));
+                .send_modify(|tally| tally.contacts.extend([(node, (reply.incarnation, RawInstant::now()))]));
         }
     }
 
@@ -352,11 +352,11 @@ impl Proposer {
     async fn majority_lost(&self) {
         // The timeout runs from the time in `excused`. That time is reset whenever the proposer lacks a
         // majority only because some acceptors are still receiving the data that they need to vote.
-        let mut excused = Instant::now();
+        let mut excused = RawInstant::now();
         loop {
             sleep(align_down(self.ctx.config.heartbeat)).await;
             let patience = self.patience();
-            let now = Instant::now();
+            let now = RawInstant::now();
             let tally = self.tally.borrow();
             let is_recent =
                 |vote: &Vote| vote.incarnation == self.ballot.incarnation || now < vote.received + patience;
@@ -367,7 +367,7 @@ impl Proposer {
             // and time out too.
             let loading = tally.seats.iter().filter(|(node, seated)| {
                 let is_in_contact =
-                    |(from, at): &(Incarnation, Instant)| from == *seated && now < *at + patience;
+                    |(from, at): &(Incarnation, RawInstant)| from == *seated && now < *at + patience;
                 !tally.votes.get(node).is_some_and(is_recent)
                     && (tally.receiving.get(node) == Some(seated)
                         || tally.contacts.get(node).is_some_and(is_in_contact))

@@ -5,7 +5,7 @@
 
 use bytes::Bytes;
 use election_core::backend::Mutex;
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_embedded::blocking;
 use election_embedded::network::Failure;
 use election_embedded::state_machine::{NodeId, Replica, State};
@@ -76,6 +76,6 @@ impl Receiver {
             std::mem::take(received)
         };
         let state = blocking::run(move || State::decode(&encoded)).await;
-        Ok(ctx.acceptor().install(ballot, index, seats, state.map_err(malformed)?, Instant::now()))
+        Ok(ctx.acceptor().install(ballot, index, seats, state.map_err(malformed)?, RawInstant::now()))
     }
 }

@@ -8,7 +8,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::backend::{Mutex, should_log};
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_embedded::network::NodeClient;
 use election_embedded::server::{ConnectionLimiter, unreachable_by_majority};
 use election_embedded::state_machine::NodeId;
@@ -115,7 +115,7 @@ async fn proposer_lost(ctx: &Context, ballot: Ballot) {
                 let round_trip = ctx.peers.get(&ballot.node).map_or(Duration::ZERO, NodeClient::round_trip);
                 acceptor.last_heard() + ctx.config.heartbeat * 3 + round_trip * 2 + sending
             };
-            match due.saturating_duration_since(Instant::now()) {
+            match due.saturating_duration_since(RawInstant::now()) {
                 Duration::ZERO => return,
                 left => sleep(left).await,
             }
@@ -131,10 +131,10 @@ async fn proposer_lost(ctx: &Context, ballot: Ballot) {
 /// member's turn. Polling has no side effects, so a member that has only lost its own link to the proposer
 /// does not depose it.
 async fn pre_vote(ctx: &Context) -> Plan {
-    let started = Instant::now();
+    let started = RawInstant::now();
     let majority_since = Mutex::new(None);
     let decide = |replies: &Replies| {
-        let (now, mut since) = (Instant::now(), majority_since.lock());
+        let (now, mut since) = (RawInstant::now(), majority_since.lock());
         *since = ctx.is_majority(replies.len()).then(|| since.unwrap_or(now));
         let plan = decide(ctx, replies, now.saturating_duration_since(since.unwrap_or(now)));
         if plan.is_none() && now > started + MAX_TTL * 2 && should_log("paxos leaderless") {

@@ -4,7 +4,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_embedded::Engine;
 use election_embedded::network::{Failure, HandshakeError, Hello, Identity, Principal, Security, Sender};
 use election_embedded::server::Handler;
@@ -22,7 +22,7 @@ use crate::proposer;
 use crate::service::PaxosService;
 use crate::takeover::{Plan, decide};
 
-const START: Instant = Instant::from_nanos(1_000_000_000);
+const START: RawInstant = RawInstant::from_nanos(1_000_000_000);
 const MS: Duration = Duration::from_millis(1);
 const GROUP: FoundingId = 7;
 /// The group's first index. It is ahead of the wall clock.
@@ -59,7 +59,7 @@ fn fresh() -> Acceptor {
 }
 
 /// Installs the group's initial state on member 1's acceptor, with that acceptor as a voter.
-fn seat(acceptor: &mut Acceptor, now: Instant) {
+fn seat(acceptor: &mut Acceptor, now: RawInstant) {
     assert_eq!(acceptor.handle(&heartbeat(1, FIRST), now).answer, Answer::Behind);
     let seats = Seats::from([(1, acceptor.incarnation())]);
     assert!(acceptor.install(ballot(1), FIRST, seats, State::default(), now));
@@ -79,7 +79,7 @@ fn found(acceptor: &Acceptor) -> Request {
 
 /// Makes `acceptor` lose its proposer, and invites it to a bootstrap. Returns the `floor` that it reports if
 /// it joins.
-fn join(acceptor: &mut Acceptor, now: Instant) -> Option<Index> {
+fn join(acceptor: &mut Acceptor, now: RawInstant) -> Option<Index> {
     acceptor.suspect(acceptor.promised());
     match acceptor.handle(&found(acceptor), now).answer {
         Answer::Joined { floor } => Some(floor),
@@ -197,7 +197,7 @@ fn an_accepted_batch_belongs_to_its_instance_and_ballot() {
 fn alone() -> Arc<Context> {
     let config = "paxos://127.0.0.1:1?profile=fast".parse::<Config>().unwrap();
     let ctx = Context::new(config.clone(), &NodeConfig::new(1), &Security::Plaintext);
-    seat(&mut ctx.acceptor(), Instant::now());
+    seat(&mut ctx.acceptor(), RawInstant::now());
     Arc::new(ctx)
 }
 
@@ -225,7 +225,7 @@ async fn a_new_proposer_gives_every_session_a_full_ttl() {
     let ctx = alone();
     ctx.handle(&accept(1, batch(FIRST, 1)));
     ctx.handle(&heartbeat(1, FIRST + 1));
-    let before = Instant::now();
+    let before = RawInstant::now();
     let (expired, deadline) = take_over(&ctx, || ctx.replica.mark_due(ctx.replica.serving().unwrap())).await;
     assert!(expired.is_empty() && deadline >= Some(before + 1000 * MS), "{deadline:?} after {before:?}");
 }

@@ -27,7 +27,7 @@ use crate::error::invalid;
 /// | `user:password@`, or `password_file=FILE` | [`user`](Self::user), [`password`](Self::password) | the process's user; `~/.pgpass` |
 /// | `/database` or `dbname=NAME`, `options` and the like | [`connection`](Self::connection) | the user's name |
 /// | `ca`, `cert`, `key` | [`tls`](Self::tls) | follows libpq's `sslmode`, which defaults to `prefer` |
-/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 5 s, a timeout of 4 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `accept_data_loss`, `session_file` | [`session`](Self::session) | a TTL of 5 s, a timeout of 4 s |
 /// | `schema=election` | [`schema`](Self::schema) | `election` |
 /// | `create=yes` | [`create`](Self::create) | `no` |
 /// | `max_ttl=10s` | [`max_ttl`](Self::max_ttl) | 10 s, or the TTL if that is longer |
@@ -242,7 +242,7 @@ impl Config {
     }
 
     pub(crate) fn timing(&self) -> Timing {
-        self.session.adjust(Timing::for_ttl(self.session.ttl))
+        self.session.adjust(Timing::for_ttl(self.session.ttl), 0)
     }
 
     pub(crate) fn poll_interval(&self) -> Duration {

@@ -9,7 +9,7 @@ use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use election_core::backend::{ErrorExt, align_nearest, should_log};
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use election_core::{Backoff, Error, Loss, Operation, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::broadcast::error::RecvError;
@@ -57,13 +57,13 @@ pub(crate) async fn run(session: &Session) {
     let mut poller = Poller {
         session,
         subscribed: Some(BTreeSet::new()),
-        next: Instant::now(),
+        next: RawInstant::now(),
         retry: Backoff::new(interval / 64, interval),
     };
     loop {
-        let all = Instant::now() >= poller.next;
+        let all = RawInstant::now() >= poller.next;
         if all {
-            poller.next = Instant::now() + align_nearest(interval);
+            poller.next = RawInstant::now() + align_nearest(interval);
         }
         if let Err(error) = poller.poll(all).await {
             if session.state.valid().is_ok() && should_log(&error.reason()) {
@@ -74,18 +74,18 @@ pub(crate) async fn run(session: &Session) {
                 session.state.end(Loss::SessionExpired);
             }
             session.watches.unreachable();
-            poller.next = Instant::now() + poller.retry.next_delay();
+            poller.next = RawInstant::now() + poller.retry.next_delay();
         }
         // Handle notifications only between polls. Whether a notification concerns a candidate depends on the
         // candidate's predecessor, which a running poll may change.
         loop {
             tokio::select! {
                 biased;
-                () = sleep(poller.next.saturating_duration_since(Instant::now())) => break,
+                () = sleep(poller.next.saturating_duration_since(RawInstant::now())) => break,
                 notification = notifications.recv() => match notification {
                     Ok(payload) if session.watches.notified(&payload) && notifications.is_empty() => break,
                     Ok(_) => {}
-                    Err(RecvError::Lagged(_) | RecvError::Closed) => poller.next = Instant::now(),
+                    Err(RecvError::Lagged(_) | RecvError::Closed) => poller.next = RawInstant::now(),
                 },
                 () = session.watches.added.notified() => break,
             }
@@ -99,7 +99,7 @@ struct Poller<'a> {
     /// for all elections, or for none.
     subscribed: Option<BTreeSet<String>>,
     /// When to poll all watches again.
-    next: Instant,
+    next: RawInstant,
     retry: Backoff,
 }
 
@@ -108,7 +108,7 @@ impl Poller<'_> {
         let session = self.session;
         let opens_epoch_at = session.timers.lock().opens_epoch_at;
         match opens_epoch_at {
-            Some(at) if Instant::now() >= at => {
+            Some(at) if RawInstant::now() >= at => {
                 session.call(Operation::Observe, "open_epoch", "").await?;
                 session.timers.lock().opens_epoch_at = None;
             }
@@ -136,7 +136,7 @@ impl Poller<'_> {
         };
         // Expiry timers must start when the response arrives, not when the request was sent. The response may
         // include a renewal that was sent after our request.
-        let received = Instant::now();
+        let received = RawInstant::now();
         session.polled.store(received.as_nanos(), Ordering::Relaxed);
 
         // The sessions whose rows need purging. The value is the renewal counter at which the session has expired,
@@ -250,7 +250,7 @@ impl Poller<'_> {
         // If nothing was deleted, a former leader's transaction may still hold the fence lock on its row. No
         // notification announces the end of that transaction, so poll again with backoff.
         let delay = if deleted { Duration::ZERO } else { self.retry.next_delay() };
-        self.next = self.next.min(Instant::now() + delay);
+        self.next = self.next.min(RawInstant::now() + delay);
         Ok(())
     }
 }

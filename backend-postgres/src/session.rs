@@ -34,7 +34,7 @@ use std::time::Duration;
 use election_core::backend::{
     ErrorExt, Mutex, ProbeResult, Revoke, SessionService, SessionState, random, until_address_moves,
 };
-use election_core::clock::{BootClock, Instant};
+use election_core::clock::{BootClock, Instant, RawInstant};
 use election_core::{Error, ErrorKind, Loss, Operation, Result, Timing};
 
 use crate::config::millis;
@@ -103,7 +103,7 @@ impl Postgres {
             watches: Arc::default(),
             fence_created: tokio::sync::Notify::new(),
             serials: 0.into(),
-            polled: Instant::now().as_nanos().into(),
+            polled: RawInstant::now().as_nanos().into(),
         })
     }
 
@@ -230,7 +230,7 @@ impl SessionService for Postgres {
         let sent = Instant::now();
         // Stop renewing if polls have been failing for too long. Without polls, this process can neither remove its
         // rows nor learn that it leads, so a live session would block its queues.
-        if sent > Instant::from_nanos(session.polled.load(Ordering::Relaxed)) + max_wait {
+        if RawInstant::now() > RawInstant::from_nanos(session.polled.load(Ordering::Relaxed)) + max_wait {
             let why = "refusing to renew the session, because polling the database for election changes keeps failing: see the log for the cause";
             return Err(Error::new(ErrorKind::Unavailable, Operation::Renew)
                 .with_backend(BACKEND)

@@ -9,7 +9,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use election_core::backend::{pad_for_drift, time_left};
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 
 use crate::config::millis;
 use crate::row::literal;
@@ -17,14 +17,14 @@ use crate::row::literal;
 pub(crate) struct Timers {
     drift: f64,
     /// When elections may resume after a database failover, or `None` if they are not paused.
-    pub(crate) opens_epoch_at: Option<Instant>,
+    pub(crate) opens_epoch_at: Option<RawInstant>,
     /// The expiry timers of the monitored sessions, by session id.
     sessions: HashMap<i64, Timer>,
 }
 
 struct Timer {
     renewals: i64,
-    expires: Instant,
+    expires: RawInstant,
 }
 
 impl Timers {
@@ -32,12 +32,18 @@ impl Timers {
     /// failover, according to a response that has just been received.
     pub(crate) fn new(drift: f64, closed_for_ms: Option<u64>) -> Self {
         let wait = closed_for_ms.map(|left_ms| pad_for_drift(Duration::from_millis(left_ms), drift));
-        Self { drift, opens_epoch_at: wait.map(|wait| Instant::now() + wait), sessions: HashMap::new() }
+        Self { drift, opens_epoch_at: wait.map(|wait| RawInstant::now() + wait), sessions: HashMap::new() }
     }
 
     /// Records a session's renewal counter and remaining TTL from a response. Returns when that session expires if
     /// its counter does not change.
-    pub(crate) fn time(&mut self, session: i64, renewals: i64, left_ms: u64, received: Instant) -> Instant {
+    pub(crate) fn time(
+        &mut self,
+        session: i64,
+        renewals: i64,
+        left_ms: u64,
+        received: RawInstant,
+    ) -> RawInstant {
         let running = self.sessions.get(&session).filter(|timer| timer.renewals == renewals);
         let latest = received + pad_for_drift(Duration::from_millis(left_ms), self.drift);
         let expires = running.map_or(latest, |timer| timer.expires.min(latest));
@@ -51,8 +57,8 @@ impl Timers {
 
     /// Returns the SQL call of `save_timers` that stores the running timers, or `None` if no timer is running.
     pub(crate) fn save(&self, epoch: i64) -> Option<String> {
-        let now = Instant::now();
-        let left_ms = |at: Instant| millis(time_left(at, now, self.drift));
+        let now = RawInstant::now();
+        let left_ms = |at: RawInstant| millis(time_left(at, now, self.drift));
         let running: Vec<_> = self.sessions.iter().filter(|(_, timer)| timer.expires > now).collect();
         if running.is_empty() && self.opens_epoch_at.is_none() {
             return None;
@@ -75,7 +81,7 @@ mod tests {
     #[test]
     fn a_timer_is_only_shortened_until_the_counter_changes() {
         let mut timers = Timers::new(0.0, None);
-        let at = |seconds: u64| Instant::from_nanos(seconds * 1_000_000_000);
+        let at = |seconds: u64| RawInstant::from_nanos(seconds * 1_000_000_000);
         assert_eq!(timers.time(7, 1, 5000, at(10)), at(15));
         assert_eq!(timers.time(7, 1, 5000, at(11)), at(15));
         assert_eq!(timers.time(7, 1, 1000, at(12)), at(13));

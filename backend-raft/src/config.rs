@@ -42,7 +42,7 @@ const MAX_ELECTION: Duration = Duration::from_hours(1);
 /// | `join=yes`, `join=yes&replaces=2`, `join=wait` | [`NodeConfig::join`] | `no` |
 /// | `snapshot_every`, `keep_entries` | [`NodeConfig::snapshot_every`], [`NodeConfig::keep_entries`] | 10000, 1000 |
 /// | `profile=fast`, `profile=lan`, `profile=wan` | [`with_profile`](Self::with_profile) | `default`; `fast` with a `ttl` below 2 s |
-/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 5 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `accept_data_loss`, `session_file` | [`session`](Self::session) | the profile's TTL, a timeout of 5 s |
 ///
 /// ```
 /// let config: election_raft::Config = "raft://127.0.0.1:7001,127.0.0.1:7002?node=1&data=/var/lib/x&profile=lan".parse()?;

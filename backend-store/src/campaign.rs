@@ -141,6 +141,12 @@ impl CandidateRecord for Record {
         Ok(observe::checkpoint_of(&self.election.session, &*self.election.read().await?))
     }
 
+    async fn volatility(&self) -> Result<Option<&'static str>> {
+        let connection = &self.election.session.process.connection;
+        let link = connection.link().await?;
+        Ok((!link.send(link.store.is_durable()).await?).then_some(connection.config.volatility))
+    }
+
     async fn save_checkpoint(&self, token: FencingToken, sequence: u64, value: Bytes) -> Result<()> {
         self.election.let_others_write().await;
         let generation = self.election.session.generation.name.clone();

@@ -43,6 +43,10 @@ pub struct Config {
     pub check_address: bool,
     /// Whether a write extends the session only if a new connection then reaches the same generation.
     pub(crate) needs_witness: bool,
+    /// Whether to check the address of a store without generations, by reading the session's cell on a new connection.
+    pub(crate) checks_own_cell: bool,
+    /// The explanation for a store that is not [durable](Store::is_durable).
+    pub(crate) volatility: &'static str,
     pub(crate) open: Arc<Open>,
 }
 
@@ -64,12 +68,14 @@ impl Config {
             max_ttl: MAX_TTL,
             check_address: true,
             needs_witness: false,
+            checks_own_cell: false,
+            volatility: "The store has a `generation`, and its `is_durable` returns `false`",
             open: Arc::new(move || Box::pin(open()).map(|store| Ok(Box::new(store?) as _)).boxed()),
         }
     }
 
     pub(crate) fn timing(&self) -> Timing {
-        self.session.adjust(Timing::for_ttl(self.session.ttl))
+        self.session.adjust(Timing::for_ttl(self.session.ttl), 0)
     }
 
     pub(crate) fn poll_interval(&self) -> Duration {
@@ -96,7 +102,7 @@ impl fmt::Debug for Config {
 /// Checks the settings that every store has.
 pub(crate) fn validate(session: &SessionOptions, poll: Option<Duration>) -> Result<()> {
     session.validate()?;
-    session.adjust(Timing::for_ttl(session.ttl)).validate(0)?;
+    session.adjust(Timing::for_ttl(session.ttl), 0).validate(0)?;
     poll.map_or(Ok(()), |poll| check_range("poll", poll, Duration::from_millis(1), session.ttl / 3))
 }
 

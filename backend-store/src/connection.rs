@@ -16,7 +16,7 @@ use tokio::time::timeout;
 use crate::cells::{META, MetaCell, decode};
 use crate::config::{Config, validate};
 use crate::error::{StoreError, error};
-use crate::store::{Change, Store};
+use crate::store::{Cell, Change, Store};
 
 type Attempt = Shared<BoxFuture<'static, Result<Arc<Link>>>>;
 
@@ -91,6 +91,11 @@ impl Connection {
         } else {
             ProbeResult::New(name)
         })
+    }
+
+    /// Reads a cell through an extra connection.
+    pub(crate) async fn get_anew(&self, key: &str) -> Result<Option<Cell>> {
+        within(self.config.session.timeout, async { (self.config.open)().await?.get(key).await }).await
     }
 
     /// Notes that the address still leads to `generation` after the wait of `max_ttl`. From now on, it must not

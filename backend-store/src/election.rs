@@ -151,7 +151,7 @@ pub(crate) struct Election {
     /// Tells observers the error message whenever the cached cell could not be refreshed.
     pub(crate) outages: watch::Sender<String>,
     /// When attempts to read the cell, or to remove one of this session's records, began to fail.
-    failing_since: Mutex<Option<clock::Instant>>,
+    failing_since: Mutex<Option<clock::RawInstant>>,
     /// Versions of the cell that polls and change notifications have reported, and that differ from the
     /// copy's.
     announced: Mutex<Vec<Option<Version>>>,
@@ -315,7 +315,7 @@ impl Election {
 
     /// Returns when requests for this election began to fail, if they are failing and the session has a
     /// record in it.
-    pub(crate) fn stuck_since(&self) -> Option<clock::Instant> {
+    pub(crate) fn stuck_since(&self) -> Option<clock::RawInstant> {
         let since = (*self.failing_since.lock())?;
         self.cell().queue.iter().any(|entry| entry.session == self.session.id).then_some(since)
     }

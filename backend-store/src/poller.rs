@@ -37,6 +37,15 @@ async fn check_address(session: &Session) {
         until_address_moves(own, config.max_ttl, session.is_first, probe).await;
         session.state.end(Loss::Replaced);
         connection.discard();
+    } else if config.checks_own_cell {
+        // Once per TTL, because requests cost money.
+        until_address_moves(session.id.as_str(), config.session.ttl * 3, session.is_first, || {
+            session.probe_own_cell()
+        })
+        .await;
+        // Not `Replaced`, after which `elect` allows a grace time: the new store elects a leader without waiting.
+        session.state.end(Loss::SessionExpired);
+        connection.discard();
     }
 }
 

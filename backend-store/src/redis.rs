@@ -13,7 +13,11 @@
 //! - The hash is replaced with `RESTORE` or `SWAPDB`.
 //! - A proxy routes requests to two primaries.
 //!
-//! This is the minimal ACL for the default root, `election`. A database other than 0 also needs `+select`.
+//! The application's checkpoints are refused unless the server is durable, or the URL has `accept_data_loss=yes`.
+//! Durable means `appendonly yes`, `appendfsync always`, no `allkeys` eviction policy and no replicas.
+//!
+//! This is the minimal ACL for the default root, `election`. A database other than 0 also needs `+select`, and
+//! checkpoints need `+config|get`, which reveals whether the server is durable.
 //!
 //! ```text
 //! ACL SETUSER app on >PASSWORD ~election resetchannels &election:* +eval +evalsha +info +hget +hmget +hexists +hkeys +hset +hdel +publish +subscribe
@@ -21,6 +25,7 @@
 
 mod config;
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, LazyLock};
 use std::{io, net::SocketAddr, time::Duration};
@@ -59,6 +64,10 @@ const REPLICAS: &str = "the server has replicas, and promoting one while this pr
                         If all processes use one address that follows the primary, or the old primary stops before a \
                         promotion, add replicas=yes to the URL of every process. Each renewal then opens a connection to \
                         check that address";
+
+const VOLATILITY: &str = "Redis is known to be durable only with `appendonly yes`, `appendfsync always`, \
+                          `no-appendfsync-on-rewrite no`, no `allkeys` eviction policy and no replicas, and if this user \
+                          may run `CONFIG GET` (`+config|get`)";
 
 /// Lowercase fragments of the error replies that a retry can resolve, separated by commas. The reply's code is not
 /// enough: Redis 6 and compatible servers report many of these conditions as `ERR`.
@@ -305,6 +314,25 @@ impl Store for Redis {
 
     fn generation(&self) -> Option<String> {
         Some(self.generation.clone())
+    }
+
+    async fn is_durable(&self) -> Result<bool, StoreError> {
+        let mut connection = self.connection.clone();
+        let info: InfoDict =
+            cmd("INFO").query_async(&mut connection).await.map_err(|it| self.server.explain(it))?;
+        let field = |name| info.get::<String>(name).unwrap_or_default();
+        let evicts = field("maxmemory") != "0" && field("maxmemory_policy").starts_with("allkeys");
+        if self.server.config.replicas || evicts || field("aof_enabled") != "1" {
+            return Ok(false);
+        }
+        let settings = cmd("CONFIG").arg(&["GET", "*appendfsync*"]).query_async(&mut connection).await;
+        let settings: HashMap<String, String> = match settings {
+            // Hosted servers often forbid the command.
+            Err(cause) if matches!(cause.code(), Some("NOPERM" | "ERR")) => return Ok(false),
+            settings => settings.map_err(|cause| self.server.explain(cause))?,
+        };
+        let has = |name, value| settings.get(name).is_some_and(|found| found == value);
+        Ok(has("appendfsync", "always") && has("no-appendfsync-on-rewrite", "no"))
     }
 
     fn changes(&mut self) -> BoxStream<'static, Change> {

@@ -32,7 +32,7 @@ impl Settings for Config {
 
     async fn into_config(self) -> Result<crate::Config> {
         self.validate()?;
-        let Self { session, poll, secret_key, tls, .. } = self.clone();
+        let Self { session, poll, check_address, secret_key, tls, .. } = self.clone();
         let prefix = self.path()?;
         let mut tls = tls.unwrap_or_default();
         tls.ca = tls.ca.or_else(|| variable("AWS_CA_BUNDLE").map(Credential::file));
@@ -45,7 +45,7 @@ impl Settings for Config {
             let bucket = bucket.clone();
             async move { bucket.load().await.map_err(StoreError)?.open() }
         };
-        Ok(crate::Config { session, poll, ..crate::Config::new(open) })
+        Ok(crate::Config { session, poll, checks_own_cell: check_address, ..crate::Config::new(open) })
     }
 }
 

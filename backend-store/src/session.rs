@@ -8,7 +8,7 @@ use std::time::Duration;
 use election_core::backend::{
     ErrorExt, Mutex, ProbeResult, RequestLimiter, Retry, SessionState, log_address_move, should_log,
 };
-use election_core::clock::{Clock, Instant, unix_micros};
+use election_core::clock::{Clock, RawInstant, unix_micros};
 use election_core::{ErrorKind, Loss, Operation, Result};
 use futures::future::join_all;
 use tokio::sync::{Notify, OnceCell, SetOnce};
@@ -79,7 +79,7 @@ pub struct Session {
     /// Notified after each poll, and when stored timers have been read.
     pub(crate) timers_changed: Notify,
     /// When the last listing arrived.
-    pub(crate) polled: Mutex<Instant>,
+    pub(crate) polled: Mutex<RawInstant>,
     /// The version and the renewal counter of the last confirmed write to the session's cell.
     confirmed: Mutex<(Option<Version>, u64)>,
 }
@@ -92,16 +92,15 @@ impl Session {
         if generation.is_some() {
             validate_max_ttl(config.session.ttl, config.max_ttl)?;
         }
-        let now = process.clock.now();
         let session = Self {
             id: SessionId::new(config.session.ttl),
-            state: SessionState::new(process.clock.clone(), config.timing(), now),
+            state: SessionState::new(process.clock.clone(), config.timing(), process.clock.now()),
             generation: Generation::new(generation),
             is_first: !process.is_tested.load(Ordering::SeqCst),
             serials: 0.into(),
             timers: Mutex::new(Timers::new(config.session.drift)),
             timers_changed: Notify::new(),
-            polled: Mutex::new(now),
+            polled: Mutex::new(process.clock.raw_now()),
             confirmed: Mutex::default(),
             process,
         };
@@ -159,7 +158,7 @@ impl Session {
 
     /// Renews the session. Refuses to renew if polling the store, or the requests for one of the session's
     /// elections, have been failing for longer than the TTL plus the timeout.
-    pub(crate) async fn renew(&self, stuck_since: Option<Instant>) -> Result<()> {
+    pub(crate) async fn renew(&self, stuck_since: Option<RawInstant>) -> Result<()> {
         let options = &self.config().session;
         // Let the session expire if renewals succeed but other requests keep failing. Such a process can
         // neither become the leader nor leave a queue, so it would block the candidates behind it.
@@ -188,7 +187,7 @@ impl Session {
                 sleep(self.config().session.timeout.min(self.config().session.ttl) / 16).await;
             }
             self.state.valid().map_err(|loss| loss.during(Operation::Renew))?;
-            let sent = self.now();
+            let sent = self.process.clock.now();
             let value = encode(&SessionCell { renewals: renewals + 1, ended: false });
             if let Some(version) = self.swap(&key, expected.as_ref(), value).await? {
                 *self.confirmed.lock() = (Some(version.clone()), renewals + 1);
@@ -222,6 +221,21 @@ impl Session {
             ErrorKind::Unavailable,
             "the store reports conflicts on a key that only this process writes: remove any cache or proxy in front of the store",
         ))
+    }
+
+    /// Checks whether a new connection finds this session's last confirmed renewal. A store without generations has
+    /// no other identity: a copy of the store lacks the renewals since the copy was made.
+    pub(crate) async fn probe_own_cell(&self) -> Result<ProbeResult> {
+        let (key, renewals) = (self.id.key(), self.confirmed.lock().1);
+        let found = self.process.connection.get_anew(&key).await?;
+        let found: Option<SessionCell> = found.map(|cell| decode(&key, &cell.value)).transpose()?;
+        // If the current connection lacks the cell too, the session has ended, which the next renewal reports.
+        if found.is_some_and(|found| found.renewals >= renewals)
+            || self.read_session(&self.id).await?.is_none()
+        {
+            return Ok(ProbeResult::Same);
+        }
+        Ok(ProbeResult::New("a store without this session".into()))
     }
 
     /// Fails unless a new connection reaches the session's generation. Call this after sending a write: an old
@@ -337,8 +351,9 @@ impl Session {
         &self.process.connection.config
     }
 
-    pub(crate) fn now(&self) -> Instant {
-        self.process.clock.now()
+    /// Returns the time on the clock of the expiry timers.
+    pub(crate) fn now(&self) -> RawInstant {
+        self.process.clock.raw_now()
     }
 }
 
@@ -358,7 +373,7 @@ pub(crate) struct Generation {
 #[derive(Clone, Copy)]
 pub(crate) struct Wait {
     pub(crate) max_ttl: Duration,
-    pub(crate) ends: Instant,
+    pub(crate) ends: RawInstant,
 }
 
 impl Generation {
@@ -376,7 +391,7 @@ impl Generation {
         Duration::from_micros(self.opened.get().map_or(0, |opened| unix_micros().saturating_sub(*opened)))
     }
 
-    pub(crate) fn left(&self, now: Instant) -> Duration {
+    pub(crate) fn left(&self, now: RawInstant) -> Duration {
         self.wait.lock().map_or(Duration::ZERO, |wait| wait.ends.saturating_duration_since(now))
     }
 }

@@ -69,6 +69,16 @@ pub trait Store: Send + Sync + 'static {
         None
     }
 
+    /// Returns whether confirmed writes survive restarts and failovers. If not, applications cannot use checkpoints
+    /// unless they [accept the risk](election_core::SessionOptions::accept_data_loss). By default, a store is durable
+    /// unless it has a [`generation`](Self::generation).
+    ///
+    /// # Errors
+    /// If the store did not answer.
+    async fn is_durable(&self) -> Result<bool, StoreError> {
+        Ok(self.generation().is_none())
+    }
+
     /// Returns a stream of *hints*: notifications that cells have changed, so that a handover need not wait
     /// for the next [poll](crate::Config::poll). Any hint may be lost. The library calls this method once,
     /// and reopens the store when the stream ends.

@@ -4,7 +4,7 @@ use std::collections::HashMap;
 use std::time::Duration;
 
 use election_core::backend::{pad_for_drift, time_left};
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 
 use crate::cells::{SessionId, StoredTimers, millis};
 use crate::store::Version;
@@ -13,13 +13,13 @@ pub(crate) struct Timers {
     drift: f64,
     running: HashMap<SessionId, Timer>,
     /// The sessions that are known to have ended. The value is the time after which the entry may be removed.
-    ended: HashMap<SessionId, Instant>,
+    ended: HashMap<SessionId, RawInstant>,
     has_listed: bool,
 }
 
 struct Timer {
     version: Version,
-    expires: Instant,
+    expires: RawInstant,
     /// Whether the session was opened or renewed after our first listing. If not, it may have died long ago.
     was_seen_alive: bool,
 }
@@ -32,7 +32,7 @@ impl Timers {
     /// Records the version of a session's cell, and restarts the session's timer if the version is new. The
     /// timer starts at `received`, the time of the response, because the response may reflect a renewal that
     /// was sent after our request.
-    pub(crate) fn saw(&mut self, session: SessionId, version: Version, received: Instant) {
+    pub(crate) fn saw(&mut self, session: SessionId, version: Version, received: RawInstant) {
         if self.running.get(&session).is_none_or(|timer| timer.version != version) {
             let expires = received + pad_for_drift(session.ttl(), self.drift);
             self.running.insert(session, Timer { version, expires, was_seen_alive: self.has_listed });
@@ -41,7 +41,7 @@ impl Timers {
 
     /// Records a listing. A session that is missing from the listing counts as unknown rather than ended,
     /// because it may have been opened since.
-    pub(crate) fn listed(&mut self, sessions: HashMap<SessionId, Version>, received: Instant) {
+    pub(crate) fn listed(&mut self, sessions: HashMap<SessionId, Version>, received: RawInstant) {
         self.running.retain(|session, _| sessions.contains_key(session));
         self.ended.retain(|_, until| received < *until);
         for (session, version) in sessions {
@@ -50,7 +50,7 @@ impl Timers {
         self.has_listed = true;
     }
 
-    pub(crate) fn end(&mut self, session: &SessionId, now: Instant) {
+    pub(crate) fn end(&mut self, session: &SessionId, now: RawInstant) {
         self.forget(session);
         self.ended.insert(session.clone(), now + session.ttl());
     }
@@ -74,20 +74,20 @@ impl Timers {
         self.running.values().any(|timer| !timer.was_seen_alive)
     }
 
-    pub(crate) fn next_expiry(&self) -> Option<Instant> {
+    pub(crate) fn next_expiry(&self) -> Option<RawInstant> {
         self.running.values().map(|timer| timer.expires).min()
     }
 
     /// Returns the sessions whose timers have run out, with the cell version for which each timer ran. A
     /// session has expired only if its cell still has that version.
-    pub(crate) fn expired(&self, now: Instant) -> Vec<(SessionId, Version)> {
+    pub(crate) fn expired(&self, now: RawInstant) -> Vec<(SessionId, Version)> {
         let expired = self.running.iter().filter(|(_, timer)| now >= timer.expires);
         expired.map(|(session, timer)| (session.clone(), timer.version.clone())).collect()
     }
 
     /// Returns the remaining time of each session that may be dead, so that another process can resume the
     /// timers.
-    pub(crate) fn store(&self, now: Instant) -> StoredTimers {
+    pub(crate) fn store(&self, now: RawInstant) -> StoredTimers {
         let suspect = |(session, timer): (&SessionId, &Timer)| {
             let is_overdue = timer.expires < now + session.ttl() / 2;
             let stored = (timer.version.as_str().into(), millis(time_left(timer.expires, now, self.drift)));
@@ -98,7 +98,7 @@ impl Timers {
 
     /// Resumes the timers that another process has stored. A stored timer replaces our own timer only if both
     /// are for the same version of the session's cell, and the stored timer expires sooner.
-    pub(crate) fn resume(&mut self, stored: &StoredTimers, received: Instant) {
+    pub(crate) fn resume(&mut self, stored: &StoredTimers, received: RawInstant) {
         for (session, (version, left_ms)) in stored {
             if let Some(timer) =
                 self.running.get_mut(session).filter(|timer| timer.version.as_str() == version)

@@ -19,7 +19,7 @@ use crate::checkpoint::{self, CheckpointNode};
 use crate::config::Config;
 use crate::connect::SessionFactory;
 use crate::diagnosis::requires_tls;
-use crate::error::{BACKEND, ClientError};
+use crate::error::{BACKEND, ClientError, invalid};
 use crate::revoker::{Revoker, delete_records, has_session, parse};
 use crate::session::{self, Session, request_retry};
 use crate::shared::Zk;
@@ -72,6 +72,9 @@ impl Backend for Zk {
         election: &ElectionName,
         candidate: &Candidate,
     ) -> Result<Record> {
+        if self.config.read_only {
+            return Err(invalid("cannot campaign with `read_only=yes`: remove that parameter"));
+        }
         Record::new(&self.config, session, election, candidate)
     }
 

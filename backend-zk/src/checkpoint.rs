@@ -81,7 +81,7 @@ impl<'a> CheckpointNode<'a> {
                     return Err(Error::new(ErrorKind::NotLeader, Operation::Checkpoint));
                 }
                 Err(OperationFailed { source: zk::Error::NoNode, .. }) if version.is_none() => {
-                    self.create_parent().await.map_err(|error| self.failed(error))?;
+                    self.session.create_parent(CHECKPOINTS).await.map_err(|error| self.failed(error))?;
                 }
                 // Either an earlier save took effect without a response, or an administrator has changed the
                 // znode. Read the version again and retry.
@@ -168,25 +168,6 @@ impl<'a> CheckpointNode<'a> {
             [zk::MultiWriteResult::SetData { stat }] => stat.version,
             _ => 0,
         })
-    }
-
-    /// Creates `<root>/.checkpoints` with the ACL of the root, because our own ACL would lock out the other
-    /// users of a shared root. As a consequence, if the root is open to all, any client can delete a
-    /// checkpoint, even one that it can neither read nor write.
-    async fn create_parent(&self) -> Result<(), zk::Error> {
-        let client = &self.session.client;
-        let of_root = match client.get_acl(self.root).await {
-            Err(zk::Error::NoAuth) => Vec::new(),
-            read => read?.0,
-        };
-        // If we lack the `admin` permission, servers mask each digest in the ACL as `x`, so we cannot copy
-        // the ACL.
-        let is_masked = |acl: &zk::Acl| acl.scheme() == "digest" && acl.id().ends_with(":x");
-        let is_known = !of_root.is_empty() && !of_root.iter().any(is_masked);
-        let acls = if is_known { zk::Acls::new(&of_root) } else { self.session.acls() };
-        client
-            .mkdir(&format!("{}/{CHECKPOINTS}", self.root), &zk::CreateMode::Persistent.with_acls(acls))
-            .await
     }
 
     fn failed(&self, error: zk::Error) -> Error {

@@ -32,8 +32,10 @@ pub(crate) const SYNTAX: Syntax =
 /// | `h1:2181,h2:2181` | [`servers`](Self::servers) | none; the port is 2181 if left out |
 /// | `user:password@`, or `user@` and `password_file=FILE` | [`user`](Self::user), [`password`](Self::password) | none |
 /// | `zks://` with `ca`, `cert`, `key` | [`tls`](Self::tls) | no TLS |
-/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 6 s, a timeout of 4 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `accept_data_loss`, `session_file` | [`session`](Self::session) | a TTL of 6 s, a timeout of 4 s |
 /// | `root=/election` | [`root`](Self::root) | `/election` |
+/// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |
+/// | `read_only=yes` | [`read_only`](Self::read_only) | `no` |
 ///
 /// For SASL or a chroot, open the clients yourself: see [`with_clients`](Self::with_clients).
 ///
@@ -85,16 +87,23 @@ pub struct Config {
     /// warning and requests two or four times the TTL for that session. The library never raises a TTL that
     /// you have set below the default, or the TTL of clients that the application provides.
     pub session: SessionOptions,
-    /// The parent znode of all elections. The root and `<root>/.sessions` are created if absent. The first
-    /// save of a checkpoint creates `<root>/.checkpoints`, with the ACL of the root.
+    /// The parent znode of all elections. The root and `<root>/.sessions` are created if absent, and the first save of a
+    /// checkpoint creates `<root>/.checkpoints`.
     ///
-    /// Processes with different [users](Self::user) can share a root that already exists and lets them create
-    /// znodes. Any client can then create and delete znodes in `<root>/.sessions`. Deleting a session's
-    /// heartbeat znode there is harmless, because the next renewal recreates it, but replacing it with
-    /// another user's znode ends that session's leaderships. Any client can also ask candidates to step down
-    /// or requeue, because these requests go through `<root>/.sessions`. Share a root only with processes
-    /// that you trust.
+    /// With a [user](Self::user), these two znodes are open only to that user and to the identities that the root's
+    /// ACL names, even if the root is open to all. To share a root between users, either name them all in the root's
+    /// ACL with all permissions, or create both znodes yourself with an ACL for those users.
+    ///
+    /// Any client with access to `<root>/.sessions` can end a session's leaderships and ask candidates to step down,
+    /// so share a root only with processes that you trust.
     pub root: String,
+    /// Whether each session opens an extra connection twice per TTL, to detect that a server's address now leads to
+    /// another ensemble. The session and its leaderships then end. This does not apply to clients that the application
+    /// provides.
+    pub check_address: bool,
+    /// Whether this process only reads. It then creates no znode, not even the root, and cannot campaign. Nor does it
+    /// check that the servers belong to one ensemble.
+    pub read_only: bool,
     pub(crate) clients: Option<Clients>,
 }
 
@@ -122,6 +131,8 @@ impl Default for Config {
             tls: None,
             session: SessionOptions::new(Self::DEFAULT_TTL, Duration::from_secs(4)),
             root: "/election".into(),
+            check_address: true,
+            read_only: false,
             clients: None,
         }
     }
@@ -170,6 +181,8 @@ impl Config {
         };
         url.read_session(&mut config.session)?;
         url.read("root", &mut config.root)?;
+        url.read("check_address", &mut config.check_address)?;
+        url.read("read_only", &mut config.read_only)?;
         url.defer(config.validate());
         Ok(config)
     }
@@ -256,24 +269,26 @@ impl Config {
 
     /// Returns the session timing for the timeout that the servers granted.
     ///
-    /// Renewals are a third of the session timeout apart, and an attempt may take a seventh. A renewal proves
+    /// Renewals are 0.3 of the session timeout apart, and an attempt may take a seventh. A renewal proves
     /// only that the previous renewal arrived (see `proof.md`), so a deadline must cover two intervals, one
-    /// failed attempt and one successful attempt. That is 2/3 + 2/7 = 0.952 of the timeout, and 0.98 is
-    /// available after the default drift and margin.
+    /// failed attempt and one successful attempt. That is 0.6 + 2/7 = 0.886 of the timeout, and 0.9 is
+    /// available after the allowance for slewing and the default margin.
     ///
     /// Between two renewals, the ensemble's leader must also ask its followers which sessions were active. It
-    /// asks every half tick, and a timeout is at least two ticks, so a third of the timeout is long enough. A
+    /// asks every half tick, and a timeout is at least two ticks, so 0.3 of the timeout is long enough. A
     /// drift above 0.25 would need a shorter interval, so `validate` rejects such a drift.
     pub(crate) fn timing(&self, granted: Duration) -> Timing {
         let mut timing = Timing::for_ttl(granted);
-        timing.renew_every = granted / 3;
         timing.attempt_timeout = granted / 7;
         if self.session.drift > Self::MAX_DRIFT {
-            // This drift must fail validation. Set it before calling `adjust`, which would otherwise shorten
+            // This drift must fail validation. Set it before calling `with_drift`, which would otherwise shorten
             // the intervals to fit the drift, and so make the timing look valid.
             timing.drift = self.session.drift;
         }
-        self.session.adjust(timing)
+        // A drift above the allowance for slewing shortens the interval further.
+        let mut timing = timing.with_drift(self.session.drift);
+        timing.renew_every = timing.renew_every.min(granted / 10 * 3);
+        self.session.adjust(timing, Self::PROOF_LAG)
     }
 
     /// Returns the path of an election's znode.

@@ -16,7 +16,9 @@ use crate::connector::Connector;
 use crate::diagnosis::{connect_timeout_error, is_slow, log_outage};
 use crate::ensemble_check::EnsembleCheck;
 use crate::error::{ClientError, invalid, is_transient};
+use crate::server_status::check_versions;
 use crate::session::{Committed, Session};
+use crate::znode_name::SESSIONS;
 
 /// How many renewal round trips must fit into a session timeout. A session's first deadline has to cover
 /// opening the session, two renewals, and a pause of 0.3 timeouts before each renewal (see `proof.md`), and
@@ -163,7 +165,8 @@ impl SessionFactory {
             };
             let error = match opened {
                 Ok(session) => {
-                    self.ensemble.verify(connector, &session).await?;
+                    let versions = check_versions(&connector, &session);
+                    tokio::try_join!(self.ensemble.verify(connector.clone(), &session), versions)?;
                     self.was_reachable = true;
                     return Ok(session);
                 }
@@ -237,7 +240,7 @@ impl SessionFactory {
     }
 
     /// Keeps the certificates of the session's client current, and keeps checking that all servers belong to
-    /// one ensemble. Returns only if a server belongs to another ensemble.
+    /// one ensemble. Returns only if a server's address leads to another ensemble.
     pub(crate) async fn watch(&mut self, session: &Session) -> Error {
         // The client has no hook that runs before it reconnects, so reload ahead of time, and on each disconnect.
         let reload = async {
@@ -326,7 +329,11 @@ async fn root_denied(session: &Session, config: &Config) -> Error {
              lets them create children, or set another `root`",
             config.root
         )),
-        _ => refused,
+        _ => refused.with_message(format!(
+            "these credentials may not create znodes in {root} or {root}/{SESSIONS}: check the login. To share a root between \
+             users, give each of them all permissions on {root}, {root}/{SESSIONS} and {root}/.checkpoints",
+            root = config.root
+        )),
     }
 }
 

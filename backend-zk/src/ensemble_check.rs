@@ -4,12 +4,18 @@
 //! ensemble know its sessions, and other servers do not, even if they were started from a copy of the data. So each
 //! server is asked for our session's heartbeat znode until it responds. This happens when the session is opened and
 //! after each reconnect, because a server that has left its ensemble still knows the older sessions.
+//!
+//! An address can also move to another ensemble while the session's connection stays with the old one. That check
+//! writes to the ensemble, so it runs only if a server's zxid does not fit the session's own.
 
 use std::collections::BTreeSet;
 use std::future::pending;
+use std::mem::replace;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering};
 use std::time::Duration;
 
+use election_core::backend::{Mutex, ProbeResult, until_address_moves};
 use election_core::{Backoff, Error, Result};
 use futures::future::{join, join_all};
 use tokio::net::lookup_host;
@@ -19,6 +25,7 @@ use zookeeper_client as zk;
 use crate::config::Config;
 use crate::connector::Connector;
 use crate::error::invalid;
+use crate::server_status::ServerStatus;
 use crate::session::Session;
 
 /// Tracks which servers have confirmed that they know the current session.
@@ -46,6 +53,10 @@ impl EnsembleCheck {
     pub(crate) async fn verify(&mut self, connector: Arc<Connector>, session: &Session) -> Result<()> {
         self.connector = Some(connector.clone());
         self.member = None;
+        if connector.config.read_only {
+            self.connector = None;
+            return Ok(());
+        }
         self.unverified.clone_from(&connector.config.servers);
         // Use a short timeout, so that the first renewal is not delayed.
         self.probe(&connector, session, session.timing.renew_every / 4).await?;
@@ -59,11 +70,45 @@ impl EnsembleCheck {
     /// belongs to another ensemble.
     pub(crate) async fn find_foreign_server(&mut self, session: &Session) -> Error {
         let Some(connector) = self.connector.clone() else { return pending().await };
+        tokio::select! {
+            error = self.keep_verifying(&connector, session) => error,
+            () = Self::until_address_moves(&connector, session) => invalid("a server's address has moved to another ensemble"),
+        }
+    }
+
+    /// Returns when a new connection reaches a server that does not know the session. Each probe asks the next server.
+    async fn until_address_moves(connector: &Connector, session: &Session) {
+        let (config, ttl) = (&connector.config, session.timing.ttl);
+        if !config.check_address || config.clients.is_some() {
+            return pending().await;
+        }
+        // For each server, the session's zxid and the server's own at its last probe.
+        let last = Mutex::new(vec![(session.zxid.load(Ordering::Relaxed), 0); config.servers.len()]);
+        let turn = AtomicUsize::new(0);
+        let probe = || async {
+            let index = turn.fetch_add(1, Ordering::Relaxed) % config.servers.len();
+            let (server, ours) = (&config.servers[index], session.zxid.load(Ordering::Relaxed));
+            let status = timeout(ttl / 4, ServerStatus::of(connector, server)).await;
+            let theirs = status.ok().and_then(|status| status.ok()?.zxid());
+            let (our_last, their_last) = replace(&mut last.lock()[index], (ours, theirs.unwrap_or(0)));
+            // The session renews between two probes, so within one ensemble the two series of zxids interleave.
+            if theirs.is_none_or(|theirs| theirs >= our_last && ours >= their_last) {
+                return Ok(ProbeResult::Same);
+            }
+            Ok(match timeout(ttl, Self::knows_session(connector, server, session)).await {
+                Ok(Ok(false)) => ProbeResult::New(format!("another ensemble at {server}")),
+                _ => ProbeResult::Same,
+            })
+        };
+        until_address_moves(&config.server_list(), ttl * 3 / 2, true, probe).await;
+    }
+
+    async fn keep_verifying(&mut self, connector: &Connector, session: &Session) -> Error {
         let mut states = session.client.state_watcher();
         loop {
             let mut backoff = Backoff::new(Duration::from_millis(500), Duration::from_secs(10));
             while !self.unverified.is_empty() {
-                if let Err(error) = self.probe(&connector, session, session.timing.ttl).await {
+                if let Err(error) = self.probe(connector, session, session.timing.ttl).await {
                     return error;
                 }
                 sleep(backoff.next_delay()).await;

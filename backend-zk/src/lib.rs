@@ -104,6 +104,7 @@ mod mailbox;
 mod observe;
 mod own_records;
 mod revoker;
+mod server_status;
 mod session;
 mod shared;
 mod watch_budget;

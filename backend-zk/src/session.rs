@@ -4,7 +4,7 @@
 #![doc = include_str!("proof.md")]
 
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, Ordering};
 use std::time::Duration;
 
 use election_core::backend::{Mutex, RequestLimiter, RequestPermit, Retry, SessionState};
@@ -112,6 +112,11 @@ pub struct Session {
     pub(crate) nonce: String,
     root: String,
     acls: zk::Acls<'static>,
+    has_login: bool,
+    /// Whether the session has no heartbeat znode: see [`Config::read_only`].
+    read_only: bool,
+    /// The zxid of the latest heartbeat write.
+    pub(crate) zxid: AtomicI64,
     pub(crate) watch_budget: WatchBudget,
     pub(crate) own_records: Arc<OwnRecords>,
     /// Whether only this library uses the client. If so, a record of this session that is not in
@@ -203,6 +208,9 @@ impl Session {
             nonce: format!("{:016x}", election_core::backend::random()),
             root: config.root.clone(),
             acls: acls(config),
+            has_login: config.user.is_some(),
+            read_only: config.read_only,
+            zxid: AtomicI64::new(0),
             watch_budget: WatchBudget::new(chroot),
             own_records: Arc::new(OwnRecords::new(chroot)),
             exclusive: true,
@@ -301,7 +309,7 @@ impl Session {
     /// session instead. The client accepts that session silently, and `session_id` still returns the old id.
     /// The client never returns to an earlier session, so a check after the write also covers the write.
     async fn check_resumed(&self, written: i64) -> Result<(), zk::Error> {
-        if self.checked.lock().as_mut().is_some_and(Connection::is_unbroken) {
+        if self.read_only || self.checked.lock().as_mut().is_some_and(Connection::is_unbroken) {
             return Ok(());
         }
         // `is_unbroken` reports a reconnect only once, so the next renewal must not rely on it if this check fails.
@@ -388,16 +396,22 @@ impl Session {
     /// No version check is needed: the znode is ephemeral and named after the session, so only this session writes to
     /// it, and repeating a write is harmless.
     pub(crate) async fn write_heartbeat(&self) -> Result<i64, zk::Error> {
+        self.set_heartbeat().await.inspect(|zxid| _ = self.zxid.fetch_max(*zxid, Ordering::Relaxed))
+    }
+
+    async fn set_heartbeat(&self) -> Result<i64, zk::Error> {
         // Retry in case an administrator creates or deletes the znode between two requests.
         for _ in 0..4 {
             match self.client.set_data(&self.heartbeat, self.nonce.as_bytes(), None).await {
+                // ZooKeeper commits a failed write too, as an error transaction, so this response proves as much.
+                Err(zk::Error::NoNode) if self.read_only => return Ok(0),
                 Err(zk::Error::NoNode) => {}
                 done => return done.map(|stat| stat.mzxid),
             }
             let mode = zk::CreateMode::Ephemeral.with_acls(self.acls);
             match self.client.create(&self.heartbeat, self.nonce.as_bytes(), &mode).await {
                 Err(zk::Error::NodeExists) => {}
-                Err(zk::Error::NoNode) => self.create_sessions_znode().await?,
+                Err(zk::Error::NoNode) => self.create_parent(znode_name::SESSIONS).await?,
                 done => return done.map(|(stat, _)| stat.mzxid),
             }
         }
@@ -433,17 +447,23 @@ impl Session {
         listed
     }
 
-    /// Creates `<root>/.sessions`. Under an existing root, its ACL is open to all, because processes with
-    /// other credentials may need heartbeat znodes too. If we also create the root, both znodes get our own
-    /// ACL.
-    async fn create_sessions_znode(&self) -> Result<(), zk::Error> {
-        let (parent, _) = self.heartbeat.rsplit_once('/').unwrap_or_default();
-        let open_to_all = zk::CreateMode::Persistent.with_acls(zk::Acls::anyone_all());
-        match self.client.create(parent, b"", &open_to_all).await {
-            Err(zk::Error::NoNode) => self.create_election(parent).await,
-            Err(zk::Error::NodeExists) => Ok(()),
-            created => created.map(drop),
+    /// Creates `<root>/.sessions` or `<root>/.checkpoints`, and the root if necessary.
+    ///
+    /// Whoever may delete in such a znode can delete its children, whatever their own ACLs are. So the znode gets the
+    /// root's ACL, which names the users who share the root, but a process with a login leaves out `world:anyone`.
+    pub(crate) async fn create_parent(&self, name: &str) -> Result<(), zk::Error> {
+        let mut acls = match self.client.get_acl(&self.root).await {
+            Err(zk::Error::NoAuth | zk::Error::NoNode) => Vec::new(),
+            read => read?.0,
+        };
+        // If we lack the `admin` permission, servers mask each digest in the ACL as `x`, so we cannot copy it.
+        let is_masked = |acl: &zk::Acl| acl.scheme() == "digest" && acl.id().ends_with(":x");
+        acls.retain(|acl| !is_masked(acl) && !(self.has_login && acl.scheme() == "world"));
+        if self.has_login || acls.is_empty() {
+            acls.extend_from_slice(&self.acls);
         }
+        let mode = zk::CreateMode::Persistent.with_acls(zk::Acls::new(&acls));
+        self.client.mkdir(&format!("{}/{name}", self.root), &mode).await
     }
 
     pub(crate) fn acls(&self) -> zk::Acls<'static> {

@@ -12,7 +12,7 @@ use bench::failover::{Failovers, Fault, Supervisor};
 use bench::other_libraries::Library;
 use criterion::{Criterion, SamplingMode, criterion_group, criterion_main};
 
-const GROUPS: [(&str, Scenario, Fault); 9] = [
+const GROUPS: [(&str, Scenario, Fault); 10] = [
     ("failover", Scenario::Standard, Fault::Crash),
     ("failover-1000", Scenario::Cost, Fault::CrashOfMany),
     ("failover-default-ttl", Scenario::DefaultTtl, Fault::Crash),
@@ -21,6 +21,7 @@ const GROUPS: [(&str, Scenario, Fault); 9] = [
     ("failover-restart", Scenario::Restart, Fault::Restart),
     ("failover-elect-run", Scenario::Elect, Fault::CrashUnder(Supervisor::Run)),
     ("failover-elect-revoke", Scenario::Elect, Fault::CrashUnder(Supervisor::Revoke)),
+    ("failover-elect-no-linger", Scenario::Elect, Fault::CrashUnder(Supervisor::RunWithoutLinger)),
     ("failover-10ms", Scenario::Latency, Fault::Crash),
 ];
 

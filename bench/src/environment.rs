@@ -275,7 +275,9 @@ impl Environment {
             Running::Memory(_) => bail!("the in-memory backend has no URL"),
             Running::External(cluster) => cluster.url.clone(),
             Running::Etcd(_) => format!("etcd://{server}?ttl={ttl}ms"),
-            Running::Zk(_) => format!("zk://{server}?ttl={ttl}ms"),
+            Running::Zk(_) => {
+                format!("zk://{server}?ttl={ttl}ms&accept_data_loss={}", testkit::zk::may_be_refused())
+            }
             Running::Postgres(_) => format!("postgres://postgres@{server}/postgres?ttl={ttl}ms&create=yes"),
             #[cfg(feature = "kubernetes")]
             Running::Kubernetes(kubernetes) => format!("{}&ttl={ttl}ms", kubernetes.access.at(server).url()?),

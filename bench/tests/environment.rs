@@ -31,7 +31,9 @@ async fn every_fault_ends_in_a_failover() {
     let environment = start(Setting { tuning: None, ..Setting::new(Backend::Etcd, 3) }).await;
     let mut faults = vec![Fault::Crash, Fault::Restart, Fault::Pause, Fault::CrashOfMany];
     if cfg!(feature = "elect") {
-        faults.extend([Supervisor::Run, Supervisor::Revoke].map(Fault::CrashUnder));
+        faults.extend(
+            [Supervisor::Run, Supervisor::RunWithoutLinger, Supervisor::Revoke].map(Fault::CrashUnder),
+        );
     }
     faults.push(Fault::CrashWithConsensusLeader);
     for fault in faults {

@@ -58,7 +58,8 @@ impl Checkpoint {
             self.save.is_none(),
             "only the leader saves the checkpoint: use `--save` without ELECTION, inside the COMMAND of `elect run` or `elect cron`"
         );
-        let coordinator = global.connect(Role::Observer).await?;
+        let coordinator =
+            global.connect(if self.remove || self.rewind { Role::Operator } else { Role::Observer }).await?;
         let done = self.administer(&coordinator, election.as_str(), global).await;
         coordinator.close().await.ok();
         done.map(|()| exit::SUCCESS)

@@ -1,6 +1,6 @@
 //! `elect cron`: runs a command once for each tick of a schedule.
 
-use anyhow::Result;
+use anyhow::{Result, ensure};
 use clap::Args;
 use election::schedule::{Schedule, Tick};
 
@@ -17,8 +17,8 @@ use crate::{
 /// interrupted tick is repeated, unless you pass --at-most-once.
 ///
 /// In addition to the environment variables of `elect run`, COMMAND gets ELECT_TICK (such as
-/// 2030-01-31T03:00:00Z) and ELECT_ATTEMPT. Use ELECT_TICK as an idempotency key. Every run gets the same
-/// standard input.
+/// 2030-01-31T03:00:00Z), ELECT_ATTEMPT and ELECT_IDEMPOTENCY_KEY, which names the job and the tick. Every run gets
+/// the same standard input.
 ///
 /// Each job needs its own process and session on every machine. For a whole crontab, run a scheduler under
 /// `elect run` instead.
@@ -29,6 +29,8 @@ pub(crate) struct Cron {
     schedule: String,
     /// Time zone of the cron expression, such as Europe/Berlin
     /// [default: UTC, regardless of the machine's zone]
+    ///
+    /// Required with --once if the machine's zone would give the expression other ticks than UTC does.
     #[arg(long, value_name = "ZONE")]
     time_zone: Option<String>,
     /// Runs the due tick, unless another machine has run it, and exits. For crontabs, systemd timers and
@@ -71,6 +73,12 @@ impl Cron {
             Some(zone) => Schedule::cron(&self.schedule, zone)?,
             None => self.schedule.parse()?,
         };
+        ensure!(
+            !(self.once && schedule.needs_time_zone()),
+            "`--once` needs `--time-zone`, because {:?} has other ticks in this machine's time zone than in UTC: pass the \
+             zone of the scheduler that starts elect, such as `--time-zone America/New_York` or `--time-zone UTC`",
+            self.schedule
+        );
         let goal = match self.rerun {
             Some(tick) => Goal::Again { tick, force: self.force },
             None if self.now => Goal::Now,

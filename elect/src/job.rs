@@ -12,7 +12,7 @@ use election::{
     Coordinator, ErrorKind,
     schedule::{self, Backoff, Manual, Once, Remedy, Schedule, Tick},
 };
-use election_core::backend::ErrorExt;
+use election_core::{backend::ErrorExt, recipe::LeadershipExt};
 use tokio::sync::{mpsc, oneshot};
 use tracing::Instrument;
 
@@ -143,8 +143,6 @@ impl Job {
         let dir = RuntimeDir::create()?;
         let mut session = Session::new(&self.supervision.session, global, &dir, one_shot, true)?;
         session.is_verbose |= is_by_hand;
-        // Unlike `elect run`, do not wait (linger) after COMMAND exits. The tick is not yet recorded as
-        // finished, so a crash during that wait would repeat it.
         let mut supervisor = Supervisor::new(&session, &self.supervision, dir)?;
         supervisor.input = Input::repeatable();
         let (to_supervisor, attempts) = mpsc::unbounded_channel();
@@ -280,7 +278,7 @@ impl Job {
                 let _ = attempt.outcome.send(Err(error));
                 continue;
             }
-            let attempted = attempt.run(self, supervisor, grace, signals).await?;
+            let attempted = attempt.run(self, session, supervisor, grace, signals).await?;
             failure = attempted.failure.or(failure);
             if let Some(signal) = attempted.signal {
                 return Ok(Finish::Stopped(signal.exit_code()));
@@ -336,6 +334,7 @@ impl Attempt {
     async fn run(
         self,
         job: &Job,
+        session: &Session<'_>,
         supervisor: &mut Supervisor<'_>,
         grace: Grace,
         signals: &mut Signals,
@@ -344,6 +343,8 @@ impl Attempt {
         let span = tracing::warn_span!("run", due = %job.schedule.in_zone(run.tick()));
         let ended =
             supervisor.run(Duty::Tick(run), grace, job.options.limits(), signals).instrument(span).await?;
+        // Report the outcome at once, and delay only the handover. A crash before the outcome is saved repeats the tick.
+        run.leadership().delay_handover(session.linger(&ended, run.leadership()));
         let mut failure = None;
         let mut fail = |code, error| {
             failure = Some(code);

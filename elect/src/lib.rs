@@ -79,6 +79,9 @@ enum Command {
     #[command(hide = true, name = "_watchdog")]
     Watchdog(supervise::watchdog::Watchdog),
     #[cfg(target_os = "linux")]
+    #[command(hide = true, name = "_guardian")]
+    Guardian(supervise::guardian::Guardian),
+    #[cfg(target_os = "linux")]
     #[command(hide = true, name = "_exec")]
     Exec(supervise::exec::Exec),
     #[cfg(target_os = "linux")]
@@ -106,6 +109,8 @@ impl Command {
             Self::Revoke(revoke) => with_service(revoke.execute(global)),
             #[cfg(target_os = "linux")]
             Self::Watchdog(watchdog) => block_on(watchdog.execute(global)),
+            #[cfg(target_os = "linux")]
+            Self::Guardian(guardian) => block_on(guardian.execute()),
             #[cfg(target_os = "linux")]
             Self::Exec(exec) => exec.execute(global),
             #[cfg(target_os = "linux")]

@@ -11,12 +11,15 @@ use futures::future::{BoxFuture, FutureExt, Shared};
 /// Completes on SIGINT or SIGTERM.
 pub(crate) type Shutdown = Shared<BoxFuture<'static, ()>>;
 
-/// Whether a subcommand campaigns or only observes.
+/// What a subcommand does in the coordination service.
 #[derive(Clone, Copy, Debug)]
 pub(crate) enum Role {
     /// Campaigns. The duration is how long the leader's work, which runs in other processes, may continue
     /// after this process has died.
     Candidate(Duration),
+    /// Changes elections without leading one, as a transfer does.
+    Operator,
+    /// Only reads.
     Observer,
 }
 
@@ -53,7 +56,8 @@ impl Global {
     pub(crate) async fn connect(&self, role: Role) -> Result<Coordinator> {
         let url = match role {
             Role::Candidate(linger) => with_linger(self.url()?, linger),
-            Role::Observer => with_parameter(&for_observer(self.url()?), "lock_dir=off"),
+            Role::Operator => as_client(self.url()?),
+            Role::Observer => read_only(&as_client(self.url()?)),
         };
         Ok(election::connect(&url).await?)
     }
@@ -113,14 +117,22 @@ pub(crate) fn parameter(url: &str, name: &str) -> Option<String> {
     named.last().map(|(_, value)| value)
 }
 
-/// Removes the URL parameters that an observer must not use.
+/// Keeps ZooKeeper from creating the root, which would get this user's ACL instead of the application's.
+fn read_only(given: &str) -> String {
+    match given.split(':').next() {
+        Some("zk" | "zks") => with_parameter(given, "read_only=yes"),
+        _ => given.to_owned(),
+    }
+}
+
+/// Removes the URL parameters that only a candidate may use.
 ///
-/// Users may pass their application's URL unchanged. An observer must neither overwrite that application's
+/// Users may pass their application's URL unchanged. Other commands must neither overwrite that application's
 /// session file nor start its embedded Raft or Paxos member.
-fn for_observer(given: &str) -> String {
+fn as_client(given: &str) -> String {
     const OF_A_MEMBER: [&str; 8] =
         ["node", "data", "listen", "join", "replaces", "epoch", "snapshot_every", "keep_entries"];
-    let client = url::without(given, "session_file");
+    let client = with_parameter(&url::without(given, "session_file"), "lock_dir=off");
     // Without `node`, this is not a member's URL. Keep the rest, because `listen` also exists on PostgreSQL.
     if url::without(&client, "node") == client {
         return client;

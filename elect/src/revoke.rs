@@ -25,6 +25,7 @@ use crate::{
     supervise::{
         children::{Children, exit_code},
         dead_session::{NOT_FOUND, Outcome, Proof, SessionFiles},
+        ended::Ended,
         exec::Exec,
         held_locks::HeldLocks,
         runtime_dir::RuntimeDir,
@@ -32,10 +33,11 @@ use crate::{
     },
 };
 
-/// How long to keep trying to end the session after a signal. The same signal may have killed the service.
-const AFTER_SIGNAL: Duration = Duration::from_secs(1);
+/// How long to keep trying to end the session after a signal, which may be the one that killed the service. This
+/// includes the default linger.
+const AFTER_SIGNAL: Duration = Duration::from_secs(2);
 
-/// Ends the session of a crashed service, so that its successor can lead immediately
+/// Ends the session of a crashed service, so that its successor need not wait for the TTL
 ///
 /// Use it to wrap a service that uses the Rust library: elect revoke -- billing
 ///
@@ -48,9 +50,10 @@ const AFTER_SIGNAL: Duration = Duration::from_secs(1);
 /// ExecStopPost=-elect revoke FILE to the unit.
 #[derive(Debug, Args)]
 pub(crate) struct Revoke {
-    /// Waits this long after the service dies, so that its in-flight requests can complete, such as 200ms
+    /// Waits this long after the service dies, so that its in-flight requests can complete
+    /// [default: the service's `lock_linger` of 1s, at most one TTL]
     ///
-    /// By default, elect does not wait, whatever the service's `lock_linger` is.
+    /// By default, there is no wait if COMMAND exits with 0 without being asked to, and leaves no process behind.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     linger: Option<Duration>,
     /// The service's session file, passed to COMMAND in ELECT_SESSION_FILE
@@ -101,9 +104,9 @@ impl Revoke {
             None => command.env_remove(LockHolder::VARIABLE),
         };
         children.start(&mut command)?;
-        let code = tokio::select! {
+        let (code, may_be_cut_off) = tokio::select! {
             biased;
-            code = supervise(&mut children, signals) => code,
+            ended = supervise(&mut children, signals) => ended,
             never = files.watch(Proof::NoChildren(&bystanders)) => never,
         };
         let was_stopped =
@@ -111,7 +114,8 @@ impl Revoke {
         if code > 128 && !was_stopped {
             files.warn_if_none_has_appeared();
         }
-        let (bystanders, linger) = (children.bystanders(), self.linger.unwrap_or_default());
+        let (bystanders, linger) =
+            (children.bystanders(), self.linger.or((!may_be_cut_off).then_some(Duration::ZERO)));
         let interrupted = async {
             signals.stop_requested().await;
             tokio::time::sleep(AFTER_SIGNAL).await;
@@ -147,7 +151,7 @@ impl Revoke {
             let _ = output::print(&line);
         };
         let files = files(path::absolute(file)?, global)?;
-        let outcomes = files.end(Proof::EmptyCgroup, self.linger.unwrap_or_default()).await;
+        let outcomes = files.end(Proof::EmptyCgroup, self.linger).await;
         if outcomes.is_empty() {
             print("no_file", format!("no session to end: the session file {file:?} does not exist"));
         }
@@ -181,21 +185,28 @@ fn files(path: PathBuf, global: &Global) -> Result<SessionFiles> {
     SessionFiles::new(path, global.url().ok().map(|given| url::without(given, "session_file")))
 }
 
-/// Forwards signals to the command, and returns its exit code once no descendant is left.
-async fn supervise(children: &mut Children, signals: &mut Signals) -> u8 {
+/// Forwards signals to the command. Once no descendant is left, returns the exit code, and whether the command's work
+/// may have been cut off.
+async fn supervise(children: &mut Children, signals: &mut Signals) -> (u8, bool) {
+    let mut ended = Ended::default();
     let status = loop {
         tokio::select! {
             biased;
-            signal = signals.next() => signal.pass_on(children.main()),
+            signal = signals.next() => {
+                ended.was_signalled |= signal.asks_to_stop();
+                signal.pass_on(children.main());
+            }
             status = children.main_ended() => break status,
         }
     };
+    let code = exit_code(status);
+    (ended.code, ended.left_processes) = (Some(code), children.any_left());
     // Kill without a grace time: the session is no longer renewed, and this process does not know its
     // deadline.
-    if children.any_left() {
+    if ended.left_processes {
         let pids = children.signal_all(Signal::KILL);
         tracing::warn!(event = "killed", ?pids, "the command has left processes behind: sent SIGKILL");
     }
     children.kill_all().await;
-    exit_code(status)
+    (code, ended.may_be_cut_off())
 }

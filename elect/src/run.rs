@@ -37,7 +37,8 @@ const OVERTIME: Duration = Duration::from_secs(3);
 ///
 /// If the leadership cannot be renewed, COMMAND and all its descendants get SIGTERM, and then SIGKILL before
 /// another machine can lead. Processes that are still running when COMMAND exits are stopped in the same way.
-/// `elect run` forwards signals to COMMAND, and exits with COMMAND's exit code.
+/// `elect run` forwards signals to COMMAND, and exits with COMMAND's exit code. If COMMAND may have been cut off, the
+/// next leader starts only after --linger.
 ///
 /// If `elect run` is asked to step down (by a transfer, preemption or a failed --health-cmd), it sends
 /// SIGTERM to COMMAND, waits for COMMAND to exit, and campaigns again.
@@ -53,12 +54,6 @@ pub(crate) struct Run {
     /// How long COMMAND may take to exit when elect steps down, as in a transfer, before --grace begins
     #[arg(long, value_name = "DURATION", default_value = "30s", value_parser = duration)]
     stop_timeout: Duration,
-    /// Waits this long after COMMAND exits before resigning, so that its in-flight requests can complete
-    ///
-    /// By default, elect does not wait. This option does not delay a successor that takes over because the
-    /// session has expired. For that case, raise `margin` in the URL.
-    #[arg(long, value_name = "DURATION", value_parser = duration)]
-    linger: Option<Duration>,
     /// Gives up with exit code 76 if another candidate still leads after this long [default: never]
     ///
     /// Choose at least 1.5 times the TTL, so that a leader that has just crashed is replaced. On PostgreSQL,
@@ -79,9 +74,8 @@ impl Run {
         // Install the handlers first: PID 1 in a container ignores signals that it does not handle.
         let mut signals = Signals::catch()?;
         let dir = RuntimeDir::create()?;
-        let mut session =
+        let session =
             Session::new(&self.supervision.session, global, &dir, self.wait.map(|_| "--wait"), false)?;
-        session.set_linger(self.linger.unwrap_or_default());
         let mut supervisor = Supervisor::new(&session, &self.supervision, dir)?;
         let code = self.take_turns(&session, &mut supervisor, &mut signals).await;
         supervisor.close().await;
@@ -118,11 +112,20 @@ impl Run {
                 Turn::Leading(leadership, grace) => (leadership, grace),
                 Turn::Exit(code) => return Ok(code),
             };
-            let ended = supervisor.run(Duty::Leadership(&leadership), grace, limits, signals).await?;
+            let mut ended = supervisor.run(Duty::Leadership(&leadership), grace, limits, signals).await?;
+            // Wait before resigning, so that the session is still renewed if `--linger` exceeds the TTL.
+            let linger = session.linger(&ended, &leadership);
+            if !linger.is_zero() {
+                sleep(linger).await;
+                // A pending stop signal would cancel the resignation.
+                while let Some(signal) = signals.try_next() {
+                    ended.late_signal = ended.late_signal.or(signal.asks_to_stop().then_some(signal));
+                }
+            }
+            resignation = Some(leadership.resign());
             if ended.asked.is_none() || ended.signal.or(ended.late_signal).is_some() {
                 return Ok(ended.code.unwrap_or(exit::TRY_AGAIN));
             }
-            resignation = Some(leadership.resign());
         }
     }
 
@@ -172,7 +175,10 @@ impl Run {
                 // Another candidate led when `--wait` elapsed, and we won within half a TTL of starting to
                 // wait. That is too soon for it to have missed a renewal, so it has finished its run and
                 // resigned. Do not repeat that run.
-                (Turn::Leading(won, _), Some(leader)) if Instant::now() < began + won.timing().ttl / 2 => leader.clone(),
+                (Turn::Leading(won, _), Some(leader)) if Instant::now() < began + won.timing().ttl / 2 => {
+                    drop(won.resign());
+                    leader.clone()
+                }
                 (turn, _) => return Ok(turn),
             },
             leader = given_up => leader?,

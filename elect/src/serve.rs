@@ -2,12 +2,14 @@
 
 mod all_jobs;
 mod connections;
+mod host;
 mod http;
 mod tracker;
 
 use std::{sync::Arc, time::Duration};
 
 use anyhow::{Context, Result};
+use axum::middleware::from_fn_with_state;
 use clap::Args;
 use election::{Coordinator, ElectionName};
 use futures::future::{FutureExt, join_all};
@@ -44,6 +46,12 @@ pub(crate) struct Serve {
     /// Address to listen on. Use 0.0.0.0:4040 to accept connections from other machines
     #[arg(long, value_name = "HOST:PORT", default_value = "127.0.0.1:4040")]
     listen: String,
+    /// A host name that requests may use, as through a proxy. Can be repeated
+    ///
+    /// On a loopback address, or if this option is passed, the server answers only to these names, `localhost` and IP
+    /// addresses. This keeps web pages from reading it through DNS rebinding.
+    #[arg(long, value_name = "NAME", value_parser = host::name)]
+    allow_host: Vec<String>,
     /// Campaigns in every ELECTION, and leads until this process is told to stop or to step down
     #[arg(long, requires = "elections")]
     campaign: bool,
@@ -78,7 +86,12 @@ impl Serve {
         })?;
         tracing::info!("listening on http://{}", listener.local_addr()?);
         let served = watch::Sender::new(trackers.clone());
-        tokio::spawn(connections::serve(listener, http::routes(served.subscribe(), metrics)));
+        let mut routes = http::routes(served.subscribe(), metrics);
+        if listener.local_addr()?.ip().to_canonical().is_loopback() || !self.allow_host.is_empty() {
+            let allowed = self.allow_host.iter().cloned().chain(host::name(&self.listen));
+            routes = routes.layer(from_fn_with_state(allowed.collect::<Arc<[_]>>(), host::check));
+        }
+        tokio::spawn(connections::serve(listener, routes));
         let work = async |coordinator: &Coordinator, shutdown: Shutdown| {
             if !trackers.is_empty() {
                 return run_all(&trackers, coordinator, self.refresh, shutdown).await;

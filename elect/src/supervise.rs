@@ -2,9 +2,10 @@
 //! proving that it is dead.
 //!
 //! ```text
-//! elect run            holds the session, and sends each new deadline through a pipe
-//! └─ elect _watchdog   stops COMMAND before that deadline, whatever happens to `elect run`
-//!    └─ COMMAND        started through `elect _exec`
+//! elect run               holds the session, and sends each new deadline through a pipe
+//! └─ guardian             kills COMMAND's processes if the watchdog is killed
+//!    └─ elect _watchdog   stops COMMAND before that deadline, whatever happens to `elect run`
+//!       └─ COMMAND        started through `elect _exec`
 //! ```
 //!
 //! Wherever these modules say `elect run`, the same applies to `elect cron`. It starts a new watchdog for
@@ -20,6 +21,7 @@ pub(crate) mod duty;
 pub(crate) mod ended;
 pub(crate) mod exec;
 pub(crate) mod grace;
+pub(crate) mod guardian;
 pub(crate) mod held_locks;
 pub(crate) mod input;
 mod procfs;

@@ -43,7 +43,7 @@ impl Transfer {
         let mut elected = None;
         // Close the session even after Ctrl-C, so that the next transfer can begin immediately.
         global
-            .until_shutdown(Role::Observer, async |coordinator, shutdown| {
+            .until_shutdown(Role::Operator, async |coordinator, shutdown| {
                 tokio::select! {
                     () = shutdown => {}
                     leader = coordinator.transfer(election, to, self.timeout) => elected = Some(leader?),

@@ -20,11 +20,12 @@
 //! - `crypto_provider`, with the `tls` feature: the rustls provider that the application has chosen.
 //! - [`Retry`] and [`ServerList`]: when and where to repeat a request.
 //! - [`until_address_moves`]: detects a migration to another server.
+//! - [`lossy_version`]: refuses a server whose version loses acknowledged writes.
 //! - [`RequestLimiter`]: bounds the requests in flight, so that campaigns cannot starve renewals.
 //! - [`pad_for_drift`] and [`time_left`]: the allowance for clock drift when waiting for another session to expire.
 //! - [`align_nearest`] and [`align_down`]: sleeps that cost fewer wake-ups.
 //! - [`should_log`] and [`log_waiting`]: rate-limited logging.
-//! - [`record_id`] and [`check_record_format`]: versioning of record names, for rolling upgrades.
+//! - [`record_id`], [`check_record_format`] and [`unknown_format`]: versioning of stored data, for rolling upgrades.
 //!
 //! [`ErrorExt`], [`TimingExt`], [`SessionOptionsExt`] and [`TlsOptionsExt`] extend user-facing types with
 //! methods that only backends need. Four more such methods are `#[doc(hidden)]`, and documented in the
@@ -38,6 +39,7 @@ pub(crate) mod feed;
 pub(crate) mod handle_store;
 mod leader_record;
 mod limiter;
+mod lossy_version;
 pub(crate) mod mailbox;
 pub(crate) mod outage;
 mod record_name;
@@ -70,8 +72,9 @@ pub use feed::{LeaderFeed, ReadTicket};
 pub use handle_store::{HandleStore, LockHolder};
 pub use leader_record::leader_record;
 pub use limiter::{RequestLimiter, RequestPermit};
+pub use lossy_version::lossy_version;
 pub use mailbox::{MAX_REQUEST_BYTES, Mailbox};
-pub use record_name::{check_record_format, record_id};
+pub use record_name::{check_record_format, record_id, unknown_format};
 pub use retry::{Retry, ServerList};
 pub use revoker::{Revoke, Revoker};
 pub use service::{Backend, BackendConfig, CandidateRecord, Joined};

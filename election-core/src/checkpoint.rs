@@ -22,7 +22,8 @@ pub const MANAGED_CHECKPOINT: &str = "election-recipe=";
 /// and any process can [read](crate::Coordinator::checkpoint) it. Every backend guarantees:
 ///
 /// - **C1.** Once a save has returned `Ok`, every later leader loads that value, unless a later save replaced it. This
-///   assumes that the service loses no committed data.
+///   assumes that the service loses no committed data, so a service that is not durable
+///   [refuses checkpoints](crate::SessionOptions::accept_data_loss) by default.
 /// - **C2.** Once a leadership has loaded the checkpoint, no save of an earlier leadership takes effect. The service
 ///   enforces this without relying on the writer's clock, and a load is never answered from a cache.
 /// - **C3.** The saves of one leadership take effect in call order. A save that failed or was cancelled may
@@ -44,9 +45,11 @@ pub struct Checkpoint {
     /// - A Raft group was re-created or restored with a higher `epoch`.
     /// - A Paxos group started with no state in memory.
     /// - Redis is new, or may have lost data.
+    /// - A Kubernetes Lease was deleted or replaced, and a process restored the checkpoint that it had last seen.
     ///
-    /// The library cannot detect that etcd, ZooKeeper or a bucket was restored from a backup, or that a
-    /// Kubernetes Lease was deleted.
+    /// Only on Paxos and Redis is the flag also set on first use, because an empty service looks the same as one that
+    /// has lost everything. The library cannot detect that etcd, ZooKeeper or a bucket was restored from a backup, or
+    /// that a Kubernetes Lease was deleted while no process had seen it.
     pub may_be_stale: bool,
     /// The minimum time that has passed since the service resumed electing leaders after a possible loss of
     /// data (see [`may_be_stale`](Self::may_be_stale)). Any leadership whose saves may be lost ended at least

@@ -1,67 +1,84 @@
-//! The suspend-aware clock that all deadlines use.
+//! The clocks of deadlines and of expiry timers.
 //!
-//! Deadlines are compared with [`BootClock`], which keeps counting while the machine is suspended.
-//! [`std::time::Instant`] stops during suspend on Linux and macOS, so a machine that slept for an hour
-//! would wake up with an expired leadership that still looks valid. No deadline depends on the wall clock, which can
-//! be stepped in either direction.
+//! A leader's deadline must never be late, so it is an [`Instant`] on [`BootClock`], which keeps counting while the
+//! machine is suspended. [`std::time::Instant`] stops during suspend on Linux and macOS, so a machine that slept for an
+//! hour would wake up with an expired leadership that still looks valid.
+//!
+//! A timer that expires another process's session must never be early, so it is a [`RawInstant`], on a clock that NTP
+//! cannot speed up. Neither depends on the wall clock, which can be stepped in either direction.
 
 use std::fmt;
 use std::ops::{Add, Sub};
 use std::sync::atomic::Ordering::SeqCst;
 use std::time::Duration;
 
-/// A point in time on a [`Clock`], in nanoseconds since that clock's origin.
-///
-/// Instants of different clocks, or of different machines, must not be compared.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub struct Instant(u64);
+macro_rules! instant {
+    ($(#[$doc:meta])* $name:ident, $now:ident) => {
+        $(#[$doc])*
+        ///
+        /// Instants of different clocks, or of different machines, must not be compared.
+        #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+        pub struct $name(u64);
 
-impl Instant {
-    /// Returns the current time on [`BootClock`].
-    #[must_use]
-    pub fn now() -> Self {
-        BootClock.now()
-    }
+        impl $name {
+            #[doc = concat!("Returns [`Clock::", stringify!($now), "`] of [`BootClock`].")]
+            #[must_use]
+            pub fn now() -> Self {
+                BootClock.$now()
+            }
 
-    /// Creates the instant `nanos` nanoseconds after the clock's origin.
-    #[must_use]
-    pub const fn from_nanos(nanos: u64) -> Self {
-        Self(nanos)
-    }
+            /// Creates the instant `nanos` nanoseconds after the clock's origin.
+            #[must_use]
+            pub const fn from_nanos(nanos: u64) -> Self {
+                Self(nanos)
+            }
 
-    /// Returns the nanoseconds since the clock's origin (for [`BootClock`] on Unix: since boot).
-    #[must_use]
-    pub const fn as_nanos(self) -> u64 {
-        self.0
-    }
+            /// Returns the nanoseconds since the clock's origin (for [`BootClock`] on Unix: since boot).
+            #[must_use]
+            pub const fn as_nanos(self) -> u64 {
+                self.0
+            }
 
-    /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
-    #[must_use]
-    pub const fn saturating_duration_since(self, earlier: Self) -> Duration {
-        Duration::from_nanos(self.0.saturating_sub(earlier.0))
-    }
+            /// Returns the time from `earlier` to `self`, or zero if `earlier` is later.
+            #[must_use]
+            pub const fn saturating_duration_since(self, earlier: Self) -> Duration {
+                Duration::from_nanos(self.0.saturating_sub(earlier.0))
+            }
+        }
+
+        impl Add<Duration> for $name {
+            type Output = Self;
+
+            fn add(self, rhs: Duration) -> Self {
+                Self(self.0.saturating_add(u64::try_from(rhs.as_nanos()).unwrap_or(u64::MAX)))
+            }
+        }
+
+        impl Sub<Duration> for $name {
+            type Output = Self;
+
+            fn sub(self, rhs: Duration) -> Self {
+                Self(self.0.saturating_sub(u64::try_from(rhs.as_nanos()).unwrap_or(u64::MAX)))
+            }
+        }
+
+        impl fmt::Debug for $name {
+            fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+                write!(f, "{:?} after the clock's origin", Duration::from_nanos(self.0))
+            }
+        }
+    };
 }
 
-impl Add<Duration> for Instant {
-    type Output = Self;
-
-    fn add(self, rhs: Duration) -> Self {
-        Self(self.0.saturating_add(u64::try_from(rhs.as_nanos()).unwrap_or(u64::MAX)))
-    }
+instant! {
+    /// A point in time on a [`Clock`], in nanoseconds since that clock's origin.
+    Instant, now
 }
 
-impl Sub<Duration> for Instant {
-    type Output = Self;
-
-    fn sub(self, rhs: Duration) -> Self {
-        Self(self.0.saturating_sub(u64::try_from(rhs.as_nanos()).unwrap_or(u64::MAX)))
-    }
-}
-
-impl fmt::Debug for Instant {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{:?} after the clock's origin", Duration::from_nanos(self.0))
-    }
+instant! {
+    /// A point in time on a clock that is never slewed, but may stop during suspend: `CLOCK_MONOTONIC_RAW` on Linux.
+    /// Backends use it to wait until another process's session has expired.
+    RawInstant, raw_now
 }
 
 /// Rounds a duration for display in logs and messages: `1.4s`, `350ms`, `87ms`.
@@ -95,6 +112,12 @@ const START: Instant = Instant(3600 * 1_000_000_000);
 pub trait Clock: fmt::Debug + Send + Sync {
     /// Returns the current time.
     fn now(&self) -> Instant;
+
+    /// Returns the current time without the adjustments of NTP. By default, this is the same reading as
+    /// [`now`](Self::now).
+    fn raw_now(&self) -> RawInstant {
+        RawInstant(self.now().0)
+    }
 }
 
 /// The system's monotonic clock that keeps counting while the machine is suspended.
@@ -123,10 +146,21 @@ impl Clock for BootClock {
         const ID: rustix::time::ClockId = rustix::time::ClockId::Boottime;
         #[cfg(not(any(target_os = "linux", target_os = "android")))]
         const ID: rustix::time::ClockId = rustix::time::ClockId::Monotonic;
-        let t = rustix::time::clock_gettime(ID);
-        // Neither field is negative: the kernel counts from boot.
-        Instant(t.tv_sec as u64 * 1_000_000_000 + t.tv_nsec as u64)
+        Instant(nanos(ID))
     }
+
+    #[cfg(any(target_os = "linux", target_os = "android"))]
+    fn raw_now(&self) -> RawInstant {
+        RawInstant(nanos(rustix::time::ClockId::MonotonicRaw))
+    }
+}
+
+#[cfg(unix)]
+#[inline]
+fn nanos(clock: rustix::time::ClockId) -> u64 {
+    let time = rustix::time::clock_gettime(clock);
+    // Neither field is negative: the kernel counts from boot.
+    time.tv_sec as u64 * 1_000_000_000 + time.tv_nsec as u64
 }
 
 /// Tokio's clock, for tests that pause and advance it.

@@ -311,8 +311,8 @@ impl Coordinator {
     ///
     /// Next, any leadership obtained from [`campaign`](Elector::campaign) or
     /// [`lead`](crate::ElectorExt::lead) ends immediately. Its holder may be in the middle of an action, so
-    /// `close` waits for the [safety margin](crate::Timing::margin) before it removes the record. To hand
-    /// over without this delay, resign first.
+    /// `close` waits for the [safety margin](crate::Timing::margin) and the [linger](crate::Timing::linger) before it
+    /// removes the record. To hand over without this delay, resign first.
     ///
     /// Finally, if this process is a member of a Raft or Paxos group, the member keeps running for up to 20 s
     /// while other members need its vote to finish their own shutdown. A member counts as shutting down once

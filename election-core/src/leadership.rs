@@ -28,8 +28,9 @@ use crate::session::deadline::{Loss, SessionState};
 
 /// The result of a successful campaign. Its owner leads as long as [`check`](LeadershipHandle::check) succeeds.
 ///
-/// The leadership can be lost while you hold this value. Dropping the value resigns in the background. Call
-/// [`resign`](Self::resign) to also wait for the service's confirmation.
+/// The leadership can be lost while you hold this value. Call [`resign`](Self::resign) when the work has finished, and
+/// the next leader starts at once. Dropping the value also ends the leadership, but the work may then have been cut
+/// off, so the next leader starts only after the [linger](crate::SessionOptions::lock_linger), 1 s by default.
 ///
 /// A `Leadership` cannot be cloned, but it dereferences to a cloneable [`LeadershipHandle`].
 #[must_use = "dropping a leadership resigns it"]
@@ -113,6 +114,9 @@ impl Deref for Leadership {
 impl Drop for Leadership {
     fn drop(&mut self) {
         let lost = self.handle.claim.valid().err();
+        if lost.is_none() {
+            self.handle.claim.delay_handover(self.handle.claim.linger());
+        }
         self.handle.claim.end(Loss::Resigned);
         // `Drop` cannot report the outcome.
         drop(self.handle.claim.remove_record(lost));

@@ -21,9 +21,9 @@ use crate::coordinator::Coordinator;
 use crate::error::Result;
 use crate::worker::status::LeaderStatus;
 
-pub use crate::backend::Retry;
 pub use crate::backend::outage::retryable_if;
 pub use crate::backend::url::{duration, parameters};
+pub use crate::backend::{Retry, unknown_format};
 pub use crate::candidate::CandidateExt;
 pub use crate::checkpoint::MANAGED_CHECKPOINT;
 pub use crate::clock::rounded;

@@ -107,7 +107,7 @@ impl Group<'_> {
     fn timing_for(&self, ttl: Duration) -> Timing {
         let mut timing = Timing::for_ttl(ttl);
         timing.renew_every = ttl / 5;
-        self.session.adjust(timing)
+        self.session.adjust(timing, 0)
     }
 
     /// Validates all settings, without reading any file.

@@ -85,15 +85,44 @@ pub struct RealDirectory {
 impl RealDirectory {
     /// Creates the directory if necessary, and locks it. Fails with [`io::ErrorKind::WouldBlock`] if it is locked
     /// already.
+    ///
+    /// The files hold checkpoints and the secrets of sessions, so only their owner may access them.
     pub fn open(path: &Path) -> io::Result<Self> {
         let new = path.ancestors().take_while(|path| !path.as_os_str().is_empty() && !path.exists());
         let new: Vec<&Path> = new.collect();
         fs::create_dir_all(path)?;
         new.into_iter().try_for_each(sync_name)?;
-        let lock = File::create(path.join("lock"))?;
+        // Ignore an error: the directory may be a volume that belongs to root. Its files are still private.
+        let _ = make_private(path);
+        let lock = writable().truncate(true).open(path.join("lock"))?;
         lock.try_lock()?;
         Ok(Self { path: path.into(), _lock: lock })
     }
+}
+
+/// Returns the options that open a file for writing, and create it if necessary with access only for its owner.
+fn writable() -> OpenOptions {
+    let mut options = OpenOptions::new();
+    #[cfg(unix)]
+    std::os::unix::fs::OpenOptionsExt::mode(&mut options, 0o600);
+    options.write(true).create(true);
+    options
+}
+
+/// Removes the permissions of the group and of other users.
+#[cfg(unix)]
+fn make_private(path: &Path) -> io::Result<()> {
+    use std::os::unix::fs::PermissionsExt;
+    let mode = fs::metadata(path)?.permissions().mode();
+    // A sticky directory, such as /tmp, is meant to be shared.
+    let is_shared = mode & 0o1000 != 0;
+    if is_shared { Ok(()) } else { fs::set_permissions(path, fs::Permissions::from_mode(mode & !0o077)) }
+}
+
+/// On Windows, files inherit the access control list of their directory.
+#[cfg(windows)]
+fn make_private(_: &Path) -> io::Result<()> {
+    Ok(())
 }
 
 /// Makes the directory entry of `path` durable.
@@ -154,6 +183,8 @@ impl Directory for RealDirectory {
     /// destroys (Rebello et al., "Can Applications Recover from fsync Failures?", USENIX ATC 2020).
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
         let Some(mut file) = found(File::open(self.path.join(name)))? else { return Ok(None) };
+        // The file may have been restored from a backup. If another user owns it, its permissions stay as they are.
+        let _ = make_private(&self.path.join(name));
         #[cfg(target_os = "linux")]
         rustix::fs::fadvise(&file, 0, None, rustix::fs::Advice::DontNeed)?;
         let mut bytes = Vec::new();
@@ -162,7 +193,7 @@ impl Directory for RealDirectory {
     }
 
     fn write(&self, name: &str, bytes: &[u8]) -> io::Result<()> {
-        let mut file = when_not_in_use(|| File::create(self.path.join(name)))?;
+        let mut file = when_not_in_use(|| writable().truncate(true).open(self.path.join(name)))?;
         file.write_all(bytes)?;
         file.sync_all()
     }
@@ -180,7 +211,7 @@ impl Directory for RealDirectory {
     }
 
     fn open(&self, name: &str) -> io::Result<Box<dyn DataFile>> {
-        let open = || OpenOptions::new().write(true).create(true).truncate(false).open(self.path.join(name));
+        let open = || writable().open(self.path.join(name));
         Ok(Box::new(when_not_in_use(open)?))
     }
 }
@@ -229,6 +260,27 @@ mod tests {
     fn fetched() -> u64 {
         let io = fs::read_to_string("/proc/self/io").unwrap();
         io.lines().find_map(|line| line.strip_prefix("read_bytes: ")).unwrap().parse().unwrap()
+    }
+
+    #[test]
+    fn only_the_owner_can_access_new_and_existing_files() {
+        use std::os::unix::fs::PermissionsExt;
+        let dir = tempfile::tempdir().unwrap();
+        fs::write(dir.path().join("existing"), "").unwrap();
+        for name in ["", "existing"] {
+            fs::set_permissions(dir.path().join(name), fs::Permissions::from_mode(0o755)).unwrap();
+        }
+        let directory = RealDirectory::open(dir.path()).unwrap();
+        directory.read("existing").unwrap();
+        directory.write("written", b"").unwrap();
+        directory.open("opened").unwrap();
+        for name in ["", "existing", "written", "opened", "lock"] {
+            assert_eq!(
+                fs::metadata(dir.path().join(name)).unwrap().permissions().mode() & 0o077,
+                0,
+                "{name:?}"
+            );
+        }
     }
 
     #[test]

@@ -83,6 +83,9 @@ async fn an_unreadable_checkpoint_is_an_error_and_foreign_keys_do_not_prevent_it
     let coordinator = connect(&etcd, LONG_TIMEOUTS).await?;
     let error = coordinator.checkpoint("billing").await.unwrap_err();
     assert!(error.kind() == ErrorKind::Unexpected && error.to_string().contains(KEY), "{error}");
+    admin.put(KEY, b"format=2,token=1,sequence=1\nlater").await?;
+    let error = coordinator.checkpoint("billing").await.unwrap_err();
+    assert!(error.kind() == ErrorKind::InvalidConfig && error.to_string().contains("upgrade"), "{error}");
     coordinator.remove_checkpoint("billing").await?;
     assert_eq!(coordinator.checkpoint("billing").await?, Checkpoint::default());
     Ok(())

@@ -164,8 +164,8 @@ async fn a_single_endpoint_is_not_probed() -> Result<()> {
     let etcd = single().await?;
     let before = calls(&etcd).await?;
     let _coordinator = connect(&etcd, "ttl=300s&timeout=30s").await?;
-    // The only call is the grant of the session's lease.
-    assert_eq!(calls(&etcd).await? - before, 1.0);
+    // The only calls are the grant of the session's lease, and the question for the server's version.
+    assert_eq!(calls(&etcd).await? - before, 2.0);
     Ok(())
 }
 

@@ -2,8 +2,7 @@
 
 use anyhow::{Context, Result, bail};
 use election_conformance::assert_safe;
-use election_core::{Checkpoint, ErrorKind};
-use kube::api::DeleteParams;
+use election_core::{Candidate, Checkpoint, ErrorKind};
 use serde_json::json;
 use testkit::until;
 
@@ -99,7 +98,7 @@ async fn saves_in_a_tight_loop_leave_room_for_renewals_and_for_slower_processes(
 }
 
 #[tokio::test(flavor = "multi_thread")]
-async fn a_damaged_checkpoint_is_an_error_and_a_deleted_one_cannot_be_known() -> Result<()> {
+async fn a_damaged_checkpoint_is_an_error_that_names_the_remedy() -> Result<()> {
     let admin = namespace().await?;
     let coordinator = connect(&admin, LONG).await?;
     let leader = lead(&coordinator).await?;
@@ -108,11 +107,47 @@ async fn a_damaged_checkpoint_is_an_error_and_a_deleted_one_cannot_be_known() ->
     let remedy = error.split('`').nth(1).and_then(|command| command.strip_prefix("kubectl "));
     admin.kubectl(&remedy.context(error.clone())?.split(' ').collect::<Vec<_>>()).await?;
     assert_eq!(leader.load_checkpoint().await?, Checkpoint::default());
+    Ok(())
+}
 
-    leader.save_checkpoint("saved").await?;
-    leader.resign().await?;
-    leases(&admin)?.delete(ELECTION, &DeleteParams::default()).await?;
-    assert_eq!(coordinator.checkpoint(ELECTION).await?, Checkpoint::default());
+#[tokio::test(flavor = "multi_thread")]
+async fn a_process_that_has_seen_the_checkpoint_restores_it_after_the_lease_is_deleted() -> Result<()> {
+    for has_resigned in [false, true] {
+        let admin = namespace().await?;
+        let coordinator = connect(&admin, "").await?;
+        let leader = lead(&coordinator).await?;
+        assert_eq!(leader.load_checkpoint().await?, Checkpoint::default(), "a first use is not flagged");
+        leader.save_checkpoint("saved").await?;
+        let (old, restored) = (leader.handle(), Checkpoint::new("saved", leader.token()).stale_if(true));
+        let _leader = if has_resigned { leader.resign().await.map(|()| None)? } else { Some(leader) };
+        admin.kubectl(&["delete", "lease", ELECTION]).await?;
+        old.ended().await;
+        let newcomer = connect(&admin, "").await?;
+        if !has_resigned {
+            let found = || async { Ok((newcomer.checkpoint(ELECTION).await? == restored).then_some(())) };
+            until("the deposed leader to restore its checkpoint", HANG, found).await?;
+        }
+        let next = lead(&coordinator).await?;
+        assert_eq!(next.load_checkpoint().await?, restored, "{LOST_SAVE}");
+        assert_eq!(newcomer.checkpoint(ELECTION).await?, restored, "{LOST_SAVE}");
+        next.save_checkpoint("later").await?;
+        assert_eq!(next.load_checkpoint().await?, Checkpoint::new("later", next.token()));
+    }
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_of_a_later_format_is_refused_and_left_unchanged() -> Result<()> {
+    let admin = namespace().await?;
+    lead(&connect(&admin, LONG).await?).await?.resign().await?;
+    patch(&admin, json!({ "metadata": { "annotations": { "election/format": "2" } } })).await?;
+    let before = leases(&admin)?.get(ELECTION).await?;
+    let coordinator = connect(&admin, LONG).await?;
+    let campaign = coordinator.elector(ELECTION)?.campaign(Candidate::default()).await;
+    for error in [campaign.unwrap_err(), coordinator.checkpoint(ELECTION).await.unwrap_err()] {
+        assert!(!error.is_retryable() && error.to_string().contains("upgrade this process"), "{error}");
+    }
+    assert_eq!(leases(&admin)?.get(ELECTION).await?, before);
     Ok(())
 }
 

@@ -62,8 +62,10 @@ impl Group {
 
     /// Returns a configuration for this group, with timings that suit a busy machine.
     pub(crate) fn config(&self, parameters: &str) -> Result<Config> {
-        let url =
-            format!("paxos://{}?ttl=5s&heartbeat=100ms&timeout=30s{parameters}", self.addresses().join(","));
+        let url = format!(
+            "paxos://{}?ttl=5s&heartbeat=100ms&timeout=30s&accept_data_loss=yes{parameters}",
+            self.addresses().join(",")
+        );
         Ok(url.parse::<Config>()?)
     }
 

@@ -232,7 +232,7 @@ fn sessions_survive_a_failover_with_every_profile_but_lan() {
     assert_eq!(
         lan.failover_summary(),
         "sessions with a TTL of 100ms, renewed every 20ms, do not survive a crash of the Raft leader: they stay valid \
-         for at least 78ms, and a failover takes up to 90ms (raise `ttl` if they should survive)"
+         for at least 70ms, and a failover takes up to 90ms (raise `ttl` if they should survive)"
     );
     assert!(lan.with_ttl(Duration::from_millis(200)).survives_failover());
 }

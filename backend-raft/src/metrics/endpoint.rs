@@ -7,13 +7,14 @@
 use std::collections::VecDeque;
 use std::future::ready;
 use std::io;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::Duration;
 
-use hyper::Response;
-use hyper::header::CONTENT_TYPE;
+use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
+use hyper::http::uri::Authority;
 use hyper::server::conn::http1;
 use hyper::service::service_fn;
+use hyper::{Request, Response, StatusCode};
 use hyper_util::rt::TokioIo;
 use metrics_exporter_prometheus::PrometheusHandle;
 use tokio::net::{TcpListener, TcpStream};
@@ -39,9 +40,10 @@ pub(super) fn bind(address: SocketAddr) -> io::Result<TcpListener> {
     TcpListener::from_std(listener)
 }
 
-/// Answers every request with the metrics. Never returns.
+/// Answers requests for any path with the metrics. Never returns.
 pub(super) async fn serve(listener: TcpListener, metrics: PrometheusHandle) {
     let mut connections = VecDeque::<JoinHandle<()>>::new();
+    let is_loopback = listener.local_addr().is_ok_and(|own| own.ip().to_canonical().is_loopback());
     let mut upkeep = interval(UPKEEP_INTERVAL);
     loop {
         let accepted = tokio::select! {
@@ -63,15 +65,32 @@ pub(super) async fn serve(listener: TcpListener, metrics: PrometheusHandle) {
             // Wait for the aborted task, because its file descriptor is released only when the task ends.
             oldest.await.ok();
         }
-        connections.push_back(election_embedded::spawn(answer(stream, metrics.clone())));
+        connections.push_back(election_embedded::spawn(answer(stream, metrics.clone(), is_loopback)));
     }
 }
 
-async fn answer(stream: TcpStream, metrics: PrometheusHandle) {
-    let render = |_| ready(Response::builder().header(CONTENT_TYPE, "text/plain").body(metrics.render()));
+async fn answer(stream: TcpStream, metrics: PrometheusHandle, is_loopback: bool) {
+    let render = |request: Request<_>| {
+        let response = Response::builder().header(CONTENT_TYPE, "text/plain");
+        ready(if is_loopback && !request.headers().get_all(HOST).iter().all(is_local_name) {
+            response
+                .status(StatusCode::FORBIDDEN)
+                .body("on loopback, use `localhost` or an IP address\n".into())
+        } else {
+            response.body(metrics.render())
+        })
+    };
     let mut http = http1::Builder::new();
     http.keep_alive(false).max_buf_size(MAX_HEAD);
     // Do not log errors: they are caused by the peer, and an untrusted peer must not be able to flood the
     // log.
     http.serve_connection(TokioIo::new(stream), service_fn(render)).await.ok();
+}
+
+/// Returns whether a `Host` header has a name that no web page can point at this machine, as in DNS rebinding.
+fn is_local_name(header: &HeaderValue) -> bool {
+    Authority::try_from(header.as_bytes()).is_ok_and(|it| {
+        it.host().eq_ignore_ascii_case("localhost")
+            || it.host().trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
+    })
 }

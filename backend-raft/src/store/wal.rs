@@ -39,7 +39,7 @@ pub(super) const MARKER: &str = "acknowledged";
 
 const MAGIC: &[u8; 4] = b"ELRL";
 /// The format version of the data directory. Any other version is rejected. A release that raises the version
-/// must still be able to read the previous release's format.
+/// must still be able to read the format of every earlier release.
 pub(crate) const FORMAT: u32 = 3;
 /// The size of a record's length prefix. A length of zero ends the log.
 const LENGTH: usize = 4;

@@ -248,3 +248,15 @@ async fn idle_connections_to_the_metrics_take_few_files_and_keep_no_scrape_out()
     let during = files();
     assert!(during < before + 100, "{before} open files have become {during}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn on_loopback_a_web_page_cannot_read_the_metrics_under_its_own_host_name() {
+    let (_cluster, addresses, _nodes) = start("");
+    for (host, status) in [("localhost:9100", "200"), ("[::1]", "200"), ("page.example", "403")] {
+        let mut stream = TcpStream::connect(&addresses[0]).await.unwrap();
+        stream.write_all(format!("GET /metrics HTTP/1.1\r\nHost: {host}\r\n\r\n").as_bytes()).await.unwrap();
+        let mut answer = String::new();
+        stream.read_to_string(&mut answer).await.unwrap();
+        assert_eq!(answer.split(' ').nth(1), Some(status), "{host}");
+    }
+}

@@ -34,7 +34,7 @@ const SYNTAX: Syntax = Syntax::new("redis", &["redis"])
 /// | `ca`, `cert`, `key` | [`tls`](Self::tls) | the system's authorities |
 /// | `root=billing` | [`root`](Self::root) | `election` |
 /// | `replicas=yes` | [`replicas`](Self::replicas) | `no` |
-/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 10 s, a timeout of 4 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `accept_data_loss`, `session_file` | [`session`](Self::session) | a TTL of 10 s, a timeout of 4 s |
 /// | `poll=500ms` | [`poll`](Self::poll) | a tenth of the TTL |
 /// | `max_ttl=30s` | [`max_ttl`](Self::max_ttl) | 15 s |
 /// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |
@@ -237,6 +237,7 @@ impl Settings for Config {
             max_ttl,
             check_address: check_address && !replicas,
             needs_witness: replicas,
+            volatility: super::VOLATILITY,
             ..crate::Config::new(move || server.clone().open())
         })
     }

@@ -26,8 +26,9 @@ const SYNTAX: Syntax = Syntax::new("s3", &["s3"]).with_login().with_default_port
 /// | `region=eu-west-1` | [`region`](Self::region) | `$AWS_REGION`, `$AWS_DEFAULT_REGION`, or `us-east-1` |
 /// | `KEY:SECRET@`; `user`, `password`, `password_file` | [`access_key`](Self::access_key), [`secret_key`](Self::secret_key) | see below |
 /// | `ca`, `cert`, `key` | [`tls`](Self::tls) | `$AWS_CA_BUNDLE`, or the system's authorities |
-/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `session_file` | [`session`](Self::session) | a TTL of 30 s, a timeout of 10 s |
+/// | `ttl`, `timeout`, `drift`, `margin`, `lock_dir`, `lock_linger`, `accept_data_loss`, `session_file` | [`session`](Self::session) | a TTL of 30 s, a timeout of 10 s |
 /// | `poll=1s` | [`poll`](Self::poll) | a tenth of the TTL |
+/// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |
 ///
 /// If no access key is set, object_store looks for credentials: `$AWS_ACCESS_KEY_ID`,
 /// `$AWS_SECRET_ACCESS_KEY` and `$AWS_SESSION_TOKEN`; a web identity; or the role of the container or the
@@ -55,6 +56,9 @@ pub struct Config {
     pub session: SessionOptions,
     /// As [`crate::Config::poll`]. A handover takes up to this long.
     pub poll: Option<Duration>,
+    /// Whether to open an extra connection once per TTL, to detect that the endpoint now leads to another store. The
+    /// session and its leaderships then end.
+    pub check_address: bool,
 }
 
 impl Default for Config {
@@ -69,6 +73,7 @@ impl Default for Config {
             tls: None,
             session: SessionOptions::new(Duration::from_secs(30), Duration::from_secs(10)),
             poll: None,
+            check_address: true,
         }
     }
 }
@@ -102,6 +107,7 @@ impl Config {
         };
         url.read("bucket", &mut config.bucket)?;
         url.read("prefix", &mut config.prefix)?;
+        url.read("check_address", &mut config.check_address)?;
         url.read_session(&mut config.session)?;
         url.defer(config.validate());
         Ok(config)

@@ -217,7 +217,7 @@ impl Link {
         let link = self.clone();
         let mut config = Config::new(move || link.clone().open());
         (config.session.ttl, config.session.timeout, config.max_ttl) = (TTL, TTL / 4, TTL);
-        config.session.lock_dir = None;
+        (config.session.lock_dir, config.session.accept_data_loss) = (None, true);
         config
     }
 

@@ -26,7 +26,10 @@ fn max_ttl() -> Duration {
 fn url(address: &Proxy) -> String {
     let ttl = short_ttl().as_millis();
     let max_ttl = max_ttl().as_millis();
-    format!("redis://{}?replicas=yes&check_address=no&ttl={ttl}ms&max_ttl={max_ttl}ms", address.endpoint())
+    format!(
+        "redis://{}?replicas=yes&check_address=no&accept_data_loss=yes&ttl={ttl}ms&max_ttl={max_ttl}ms",
+        address.endpoint()
+    )
 }
 
 /// Returns a random duration below `limit`.

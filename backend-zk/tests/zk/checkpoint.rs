@@ -2,7 +2,8 @@
 //! deposed.
 
 use crate::common::{
-    ROOT, assert_error, campaign, elector, eventually, open, proxied, records, single, successor, within,
+    ROOT, assert_error, campaign, elector, eventually, open, proxied, records, single, successor, try_open,
+    within,
 };
 use election_conformance::assert_safe;
 use election_core::{Checkpoint, Coordinator, ErrorKind};
@@ -109,7 +110,7 @@ async fn a_denied_save_names_the_remedy_and_does_not_affect_the_election() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn checkpoints_are_as_open_as_their_root() {
+async fn a_login_protects_what_it_creates_and_shares_it_only_with_the_users_that_the_root_names() {
     let zk = single().await;
     let stranger = zk.admin().await.unwrap();
     let save = async |user: &str, root: &str| {
@@ -124,8 +125,25 @@ async fn checkpoints_are_as_open_as_their_root() {
         coordinator
     };
     stranger.create(ROOT, b"").await.unwrap();
-    save("alice", ROOT).await;
-    let bob = save("bob", ROOT).await;
+    let _alice = save("alice", ROOT).await;
+    assert_safe!(
+        stranger.delete(&format!("{CHECKPOINTS}/alice")).await.is_err(),
+        "a stranger has deleted it"
+    );
+    assert_safe!(
+        stranger.create("/election/.sessions/stranger", b"").await.is_err(),
+        "a stranger can send requests"
+    );
+    let refused = try_open(&format!("zk://bob:secret@{}", zk.authority())).await.unwrap_err();
+    assert_error(&refused, ErrorKind::PermissionDenied, "To share a root between users");
+
+    let both = Client::connect(&zk.authority()).await.unwrap();
+    for user in ["alice", "bob"] {
+        both.auth("digest", format!("{user}:secret").as_bytes()).await.unwrap();
+    }
+    both.create("/shared", b"", &CreateMode::Persistent.with_acls(Acls::creator_all())).await.unwrap();
+    save("alice", "/shared").await;
+    let bob = save("bob", "/shared").await;
     assert_eq!(bob.checkpoint("alice").await.unwrap_err().kind(), ErrorKind::PermissionDenied);
 
     // Test with and without the `admin` permission, which is needed to read the digests in the root's ACL.

@@ -17,8 +17,11 @@ use zookeeper_client::{Acl, Acls, AuthId, CreateMode, Permission};
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn znodes_created_with_credentials_are_denied_to_other_users() {
     let zk = single().await;
-    // Create a root znode that is open to all users.
-    zk.admin().await.unwrap().create(ROOT, b"").await.unwrap();
+    // Share the root with all users.
+    let admin = zk.admin().await.unwrap();
+    for znode in [ROOT, "/election/.sessions"] {
+        admin.create(znode, b"").await.unwrap();
+    }
     let url = |userinfo: &str| format!("zk://{userinfo}{}?ttl=20s&timeout=10s", zk.authority());
     let owner = open(&url("bob:s%40cret@")).await;
     let leader = campaign(&elector(&owner, "ours"), "a").await;
@@ -109,7 +112,7 @@ async fn connect_fails_without_permission_to_renew() {
     let _owner = open(&url("bob:secret@")).await;
     for userinfo in ["", "bob:wrong@"] {
         let error = within("the refusal", try_open(&url(userinfo))).await.unwrap_err();
-        assert_error(&error, ErrorKind::PermissionDenied, "access to the root znode is denied");
+        assert_error(&error, ErrorKind::PermissionDenied, "check the login");
     }
 }
 

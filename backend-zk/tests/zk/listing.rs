@@ -58,6 +58,7 @@ async fn leaders_are_listed_beyond_one_buffer_and_among_foreign_znodes() {
     admin.create(&format!("{ROOT}/large-0/job-0000000000"), b"").await.unwrap();
     admin.create(&format!("{ROOT}/only-data/job-0000000000"), b"").await.unwrap();
     admin.create(&format!("{ROOT}/not a name/x-latch-0000000000"), b"").await.unwrap();
+    admin.create(&format!("{ROOT}/.sessions"), b"").await.unwrap();
     let bob = open(&format!("zk://bob:secret@{}?ttl=20s", zk.authority())).await;
     let _unreadable = campaign(&elector(&bob, "of-bob"), "bob").await;
     let coordinator = open(&format!("zk://{}?ttl=20s&timeout=20s", zk.authority())).await;

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::common::{campaign, connect, elector, next, open, single};
+use crate::common::{campaign, candidate, connect, elector, next, next_leader, open, single};
 use election_core::LeaderEvent;
 use election_core::clock::Instant;
 
@@ -60,4 +60,18 @@ async fn short_observations_in_quick_succession_stay_connected() {
     }
     turns.await.unwrap();
     assert!(observations > 10, "{observations} looks");
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_read_only_process_creates_nothing_and_sees_a_later_leader() {
+    let zk = single().await;
+    let reader = open(&format!("zk://{}?ttl=4s&read_only=yes", zk.authority())).await;
+    let mut events = elector(&reader, "e").observe();
+    assert_eq!(next(&mut events).await, LeaderEvent::Vacant);
+    assert!(reader.elections().await.unwrap().is_empty() && reader.candidates("e").await.unwrap().is_empty());
+    reader.checkpoint("e").await.unwrap();
+    elector(&reader, "e").campaign(candidate("a")).await.unwrap_err();
+    assert_eq!(zk.admin().await.unwrap().client().list_children("/").await.unwrap(), ["zookeeper"]);
+    let leader = campaign(&elector(&open(&format!("zk://{}", zk.authority())).await, "e"), "a").await;
+    assert_eq!(next_leader(&mut events).await.token, leader.token());
 }

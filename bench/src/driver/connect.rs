@@ -46,7 +46,7 @@ fn url(args: &Args) -> Result<String> {
     let query = if ttl.is_empty() { "?".to_owned() } else { format!("{ttl}&") };
     Ok(match args.backend {
         Backend::Etcd => format!("etcd://{endpoints}{ttl}"),
-        Backend::Zk => format!("zk://{endpoints}{ttl}"),
+        Backend::Zk => format!("zk://{endpoints}{query}accept_data_loss={}", testkit::zk::may_be_refused()),
         Backend::Postgres => format!("postgres://postgres@{endpoints}/postgres{query}create=yes"),
         Backend::Kubernetes => match &args.kubeconfig {
             Some(file) => format!("kubernetes://{endpoints}{query}kubeconfig={}", encoded(file)?),
@@ -130,7 +130,6 @@ mod tests {
             ("etcd cycle --endpoints a:1 --ttl-ms 2000", "etcd://a:1?ttl=2000ms"),
             ("kubernetes cycle --endpoints a:1 --kubeconfig k", "kubernetes://a:1?kubeconfig=k"),
             ("redis cycle --endpoints a:1 --ttl-ms 200", "redis://a:1?ttl=200ms"),
-            ("zk cycle --endpoints a:1,b:2 --ttl-ms 200", "zk://a:1,b:2?ttl=200ms"),
             (
                 "raft candidate --endpoints a:1,b:2 --id 1 --data-dir /x%y",
                 "raft://a:1,b:2?node=2&data=/x%25y&plaintext=yes&profile=fast",

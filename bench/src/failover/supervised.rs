@@ -1,5 +1,5 @@
 //! [`Supervised`]: times the failover after a crash of a leader that `elect` supervises. `elect` ends the
-//! dead leader's session, so this failover does not wait for the TTL.
+//! dead leader's session, so this failover waits for the linger instead of the TTL.
 
 use std::{process::Command, time::Duration};
 
@@ -24,6 +24,8 @@ pub enum Supervisor {
     /// `elect run`, whose COMMAND is killed. The timer stops when the next leader's COMMAND has printed a
     /// line.
     Run,
+    /// Like `Run`, with `--linger 0s`.
+    RunWithoutLinger,
     /// `elect revoke FILE -- SERVICE`, with a `driver` as the service. The timer stops when the next `driver`
     /// has printed that it leads.
     Revoke,
@@ -77,8 +79,10 @@ impl Supervised {
         let elect = environment.driver().with_file_name("bench-elect");
         ensure!(cfg!(feature = "elect"), "the scenario `elect` needs `--features elect`");
         let mut command = Command::new(elect);
-        if self.supervisor == Supervisor::Run {
-            command.args(["run", "--url", &url, ELECTION, "--"]).args(TELL_PID).args(["sleep", "1d"]);
+        if self.supervisor != Supervisor::Revoke {
+            let linger = (self.supervisor == Supervisor::RunWithoutLinger).then_some("--linger=0s");
+            command.args(["run", "--url", &url]).args(linger);
+            command.args([ELECTION, "--"]).args(TELL_PID).args(["sleep", "1d"]);
             return Ok(Candidate { elect: LineProcess::start(&command)?, pid: None, _dir: dir });
         }
         let file = dir.path().join("session").display().to_string();

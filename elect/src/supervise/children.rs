@@ -88,7 +88,7 @@ impl Children {
     }
 
     /// Records that the current children, except the main child, do not belong to the command. Call this only
-    /// before the command starts.
+    /// while the command is not running.
     pub(crate) fn note_bystanders(&mut self) {
         let main = self.main().map(number);
         self.bystanders = own_children().unwrap_or_default();
@@ -120,6 +120,12 @@ impl Children {
         self.main.as_ref().filter(|main| main.ended.is_none()).map(|main| main.pid)
     }
 
+    /// Returns the pids of the main child and of its direct children.
+    pub(crate) fn main_and_its_children(&self) -> Vec<u32> {
+        let main = self.main().map(number);
+        main.into_iter().chain(main.and_then(|main| children_of(main, main)).unwrap_or_default()).collect()
+    }
+
     /// Waits until the main child has ended, and reaps orphans meanwhile. Cancel safe.
     pub(crate) async fn main_ended(&mut self) -> WaitStatus {
         loop {
@@ -135,14 +141,6 @@ impl Children {
     pub(crate) async fn all_ended(&mut self) {
         while self.any_left() {
             self.change_within(SLOW).await;
-        }
-    }
-
-    /// Kills the main child only, unless it has ended.
-    pub(crate) async fn kill_main(&mut self) {
-        if let Some(main) = self.main() {
-            let _ = kill_process(main, Signal::KILL);
-            self.main_ended().await;
         }
     }
 

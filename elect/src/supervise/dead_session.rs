@@ -241,16 +241,17 @@ impl SessionFiles {
         }
     }
 
-    /// For each file: verifies that its owner is dead, waits for `linger`, ends the session and removes the
-    /// file.
-    pub(crate) async fn end(&self, proof: Proof<'_>, linger: Duration) -> Vec<Result<Outcome>> {
+    /// For each file: verifies that its owner is dead, waits for `linger` or else the owner's own linger, ends the
+    /// session and removes the file.
+    pub(crate) async fn end(&self, proof: Proof<'_>, linger: Option<Duration>) -> Vec<Result<Outcome>> {
         join_all(self.read().map(async |file| self.end_one(file?, proof, linger).await)).await
     }
 
-    async fn end_one(&self, file: Stored, proof: Proof<'_>, linger: Duration) -> Result<Outcome> {
+    async fn end_one(&self, file: Stored, proof: Proof<'_>, linger: Option<Duration>) -> Result<Outcome> {
         if let Err(why) = file.check(proof, &self.own) {
             return Ok(Outcome::Refused(why));
         }
+        let linger = linger.unwrap_or(file.contents.linger);
         if !linger.is_zero() {
             sleep(linger).await;
         }
@@ -271,7 +272,7 @@ impl SessionFiles {
 
     /// Like [`end`](Self::end), but only logs the outcomes, for a supervisor that exits with its command's
     /// code.
-    pub(crate) async fn end_and_log(&self, proof: Proof<'_>, linger: Duration) {
+    pub(crate) async fn end_and_log(&self, proof: Proof<'_>, linger: Option<Duration>) {
         for outcome in self.end(proof, linger).await {
             match outcome {
                 Ok(Outcome::Ended) => {

@@ -23,7 +23,8 @@ impl<'a> Duty<'a> {
     pub(super) fn variables(self) -> Vec<(String, String)> {
         let mut variables = vec![("ELECT_TOKEN".to_owned(), self.leadership().token().get().to_string())];
         if let Self::Tick(run) = self {
-            variables.push(("ELECT_TICK".to_owned(), run.key().to_owned()));
+            variables.push(("ELECT_TICK".to_owned(), run.time().to_owned()));
+            variables.push(("ELECT_IDEMPOTENCY_KEY".to_owned(), run.key().to_owned()));
             variables.push(("ELECT_ATTEMPT".to_owned(), run.attempt().to_string()));
         }
         variables
@@ -37,7 +38,7 @@ impl<'a> Duty<'a> {
                 tracing::info!(event = "elected", election, %token, "leading: starting the command");
             }
             Self::Tick(run) => tracing::info!(
-                event = "tick", election, %token, tick = %run.key(), attempt = run.attempt(),
+                event = "tick", election, %token, tick = %run.time(), attempt = run.attempt(),
                 "starting the command"
             ),
         }
@@ -48,7 +49,7 @@ impl<'a> Duty<'a> {
             Self::Leadership(leadership) => leadership.load_checkpoint().await,
             Self::Tick(run) => {
                 let mut checkpoint = run.leadership().load_checkpoint().await?;
-                checkpoint.value = run.cursor();
+                checkpoint.value = run.try_cursor()?;
                 Ok(checkpoint.stale_if(run.cursor_may_be_stale()))
             }
         }

@@ -21,6 +21,18 @@ pub(crate) struct Ended {
     /// Whether the supervisor noticed COMMAND's exit only after the leadership's deadline. If so, COMMAND may
     /// have exited early because `elect check` failed.
     pub(crate) is_past_deadline: bool,
+    /// Whether COMMAND got a signal that can mean either "stop" or "reload", such as SIGHUP, or a stop signal.
+    pub(crate) was_signalled: bool,
+    /// Whether any of COMMAND's descendants were still running when it exited.
+    pub(crate) left_processes: bool,
+}
+
+impl Ended {
+    /// Returns whether a request of COMMAND may still be in flight. Many programs exit with 0 on SIGTERM, so that
+    /// exit code proves nothing if COMMAND was asked to exit.
+    pub(crate) fn may_be_cut_off(&self) -> bool {
+        self.code != Some(0) || self.asked.is_some() || self.was_signalled || self.left_processes
+    }
 }
 
 /// Why the supervisor asks COMMAND to exit.

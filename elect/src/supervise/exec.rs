@@ -43,14 +43,16 @@ impl Exec {
     }
 }
 
-/// Returns a `Command` that runs a hidden subcommand of this binary, even if the file on disk has been
-/// replaced. The subcommand's first argument is our pid.
-pub(crate) fn own_program(subcommand: &str, global: &Global) -> Command {
+/// Returns a `Command` that runs this binary, even if the file on disk has been replaced.
+pub(super) fn own_binary() -> Command {
     let mut command = Command::new("/proc/self/exe");
+    command.arg0("elect");
     command
-        .arg0("elect")
-        .args(global.json.then_some("--json"))
-        .arg(subcommand)
-        .arg(process::id().to_string());
+}
+
+/// Returns a `Command` that runs a hidden subcommand of this binary. The subcommand's first argument is our pid.
+pub(crate) fn own_program(subcommand: &str, global: &Global) -> Command {
+    let mut command = own_binary();
+    command.args(global.json.then_some("--json")).arg(subcommand).arg(process::id().to_string());
     command
 }

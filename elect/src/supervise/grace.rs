@@ -39,13 +39,34 @@ fn lowest_ttl(url: &str) -> Duration {
     })
 }
 
+/// With replicas, `max_ttl - ttl` is the time that the address may take to follow a failover. A longer TTL would
+/// shorten that time without the user's knowledge, so no TTL is derived.
+fn has_redis_replicas(url: &str) -> bool {
+    url.starts_with("redis") && matches!(parameter(url, "replicas").as_deref(), Some("yes" | "true"))
+}
+
+/// Returns how far away the deadline of a healthy session is at least.
+fn closest_deadline(timing: &Timing, url: &str) -> Duration {
+    // On ZooKeeper, a renewal is confirmed only by the next renewal.
+    timing.validity().saturating_sub(timing.renew_every * if url.starts_with("zk") { 2 } else { 1 })
+}
+
 /// Returns the `ttl` parameter to add to the URL so that `grace` fits, if any. `ttl` is the URL's current
 /// value.
 pub(super) fn ttl_parameter(grace: Option<Duration>, url: &str, ttl: Option<&str>) -> Result<Option<String>> {
     let Some(grace) = grace else { return Ok(None) };
     let needed = grace.saturating_mul(TTL_PER_GRACE);
     let Some(ttl) = ttl else {
-        return Ok(Some(format!("ttl={}ms", needed.max(lowest_ttl(url)).as_millis())));
+        let default = lowest_ttl(url);
+        ensure!(
+            needed <= default || !has_redis_replicas(url),
+            "`--grace` of {grace:?} needs a TTL of {needed:?}, which with `replicas=yes` would shorten the time that the \
+             address may take to follow a failover (`max_ttl - ttl`): lower it to {:?}, or set `ttl={needed:?}` and raise \
+             `max_ttl` by {:?} in all candidates",
+            default / TTL_PER_GRACE,
+            needed.saturating_sub(default)
+        );
+        return Ok(Some(format!("ttl={}ms", needed.max(default).as_millis())));
     };
     let ttl = url::duration("ttl", ttl)?;
     ensure!(
@@ -63,11 +84,7 @@ pub(super) fn job_parameters(grace: Option<Duration>, url: &str) -> Result<Vec<S
     let (name, limit) = match scheme {
         // Only state a preference: the TTL limit is stored in the database, which may be unreachable now.
         "postgres" | "postgresql" => ("preferred_ttl", JOB_TTL),
-        // With replicas, `max_ttl - ttl` is the time that the address may take to follow a failover. A longer TTL
-        // would shorten that time without the user's knowledge.
-        "redis" | "rediss" if matches!(parameter(url, "replicas").as_deref(), Some("yes" | "true")) => {
-            ("ttl", default)
-        }
+        _ if has_redis_replicas(url) => ("ttl", default),
         "redis" | "rediss" => {
             ("ttl", url::duration("max_ttl", parameter(url, "max_ttl").as_deref().unwrap_or("15s"))?)
         }
@@ -101,9 +118,8 @@ pub(crate) struct Grace {
 impl Grace {
     /// Computes the grace time. Shortens `wanted` if the service granted a shorter TTL than requested, or if
     /// the clock drift and the margin use up much of the TTL.
-    pub(super) fn new(wanted: Option<Duration>, timing: &Timing) -> Self {
-        let closest_deadline = timing.validity().saturating_sub(timing.renew_every * 2);
-        let longest = closest_deadline * 2 / 3;
+    pub(super) fn new(wanted: Option<Duration>, timing: &Timing, url: &str) -> Self {
+        let longest = closest_deadline(timing, url) * 3 / 4;
         if let Some(wanted) = wanted.filter(|wanted| *wanted > longest) {
             tracing::warn!(
                 "shortening `--grace` from {wanted:?} to {longest:?} to fit into the TTL of {:?}",
@@ -118,21 +134,18 @@ impl Grace {
     /// Logs how long the coordination service can be down before COMMAND gets SIGTERM. Assumes the worst
     /// case, in which the outage begins just before a renewal.
     pub(super) fn log_survivable_outage(self, timing: &Timing, url: &str) {
-        let (renewals, remedy) = match url.split(':').next().unwrap_or_default() {
+        let remedy = match url.split(':').next().unwrap_or_default() {
             "postgres" | "postgresql" => {
-                (1, "raise `ttl` in the URL and `max_ttl_ms` in the schema's `cluster` table")
+                "raise `ttl` in the URL and `max_ttl_ms` in the schema's `cluster` table"
             }
-            "redis" | "rediss" => (
-                1,
-                "raise `ttl`, and raise `max_ttl` in all clients with the same `root`; a restart of Redis always stops a run",
-            ),
-            "paxos" | "paxos+tls" => (1, "raise `ttl` up to 5s, or use Raft"),
-            // On ZooKeeper, a renewal is confirmed only by the next renewal.
-            "zk" | "zks" => (2, "raise `ttl` in the URL and `maxSessionTimeout` on the servers"),
-            _ => (1, "raise `ttl` in the URL"),
+            "redis" | "rediss" => {
+                "raise `ttl`, and raise `max_ttl` in all clients with the same `root`; a restart of Redis always stops a run"
+            }
+            "paxos" | "paxos+tls" => "raise `ttl` up to 5s, or use Raft",
+            "zk" | "zks" => "raise `ttl` in the URL and `maxSessionTimeout` on the servers",
+            _ => "raise `ttl` in the URL",
         };
-        let outage =
-            timing.validity().saturating_sub(timing.renew_every * renewals + self.grace + self.for_killing);
+        let outage = closest_deadline(timing, url).saturating_sub(self.grace + self.for_killing);
         tracing::info!(
             event = "session", ttl = ?timing.ttl,
             "a job survives a coordination service outage of about {outage:.1?}: for longer outages, {remedy}"

@@ -17,13 +17,14 @@ use election_core::{
 use tokio::{sync::SetOnce, time::sleep};
 
 use super::{
+    ended::Ended,
     grace::{self, Grace},
     runtime_dir::RuntimeDir,
     signals::{Received, Signals},
 };
 use crate::{
     candidacy::Candidacy,
-    options::{Global, duration, parameter, with_linger, with_parameter},
+    options::{Global, duration, parameter, with_parameter},
 };
 
 /// How many times per TTL the deadline is polled, while it is too close to start COMMAND.
@@ -43,17 +44,26 @@ pub(crate) struct SessionOptions {
     ///
     /// The grace time ends before the leadership's deadline, and may be at most a fifth of the TTL. If the
     /// URL has no `ttl`, the TTL is raised to fit. For example, Raft and Paxos default to a TTL of 2s and a
-    /// grace time of 200ms, and --grace 1s raises their TTL to 5s. On Redis, more than 3s (2s with
-    /// `replicas=yes`) requires a higher `max_ttl`.
+    /// grace time of 200ms, and --grace 1s raises their TTL to 5s. On Redis, more than 3s requires a higher
+    /// `max_ttl`. With `replicas=yes`, the TTL is never raised, so more than 2s requires `ttl` as well.
     ///
     /// For processes that outlive COMMAND, the default is at least 500ms. For a transfer, see --stop-timeout.
     /// `elect cron` defaults to a TTL of 60s, or to the backend's limit if that is lower.
     #[arg(long, value_name = "DURATION", value_parser = duration)]
     grace: Option<Duration>,
+    /// How long the next leader waits after COMMAND has ended, so that its in-flight requests can complete
+    /// [default: the URL's `lock_linger` of 1s, at most one TTL]
+    ///
+    /// By default, there is no wait if COMMAND exits with 0 without being asked to, and leaves no process behind. If
+    /// you pass this option, the wait applies after every run. It does not delay a successor that takes over because
+    /// the session has expired. For that case, raise `margin` in the URL.
+    #[arg(long, value_name = "DURATION", value_parser = duration)]
+    linger: Option<Duration>,
 }
 
 impl SessionOptions {
-    /// Adds a TTL that fits the grace time, and a session file for the watchdog, unless the URL has them.
+    /// Adds the linger. Also adds a TTL that fits the grace time, and a session file for the watchdog, unless the URL
+    /// has them.
     /// Returns the URL and the path of the session file.
     fn complete_url(&self, given: &str, own_file: PathBuf, runs_jobs: bool) -> Result<(String, PathBuf)> {
         let ttl = grace::ttl_parameter(self.grace, given, parameter(given, "ttl").as_deref())?;
@@ -63,6 +73,8 @@ impl SessionOptions {
             // second value applies, because the last occurrence of a parameter wins.
             added.extend(grace::job_parameters(self.grace, given)?);
         }
+        // The library, the watchdog and a restarted container all take their linger from this parameter.
+        added.extend(self.linger.map(|linger| format!("lock_linger={}ms", linger.as_millis())));
         let file = match parameter(given, "session_file").filter(|file| !file.is_empty()) {
             Some(file) => path::absolute(file)?,
             None => {
@@ -83,7 +95,7 @@ pub(crate) struct Session<'a> {
     /// Absolute paths of the session file and the temporary directory.
     pub(super) file: PathBuf,
     pub(super) dir: PathBuf,
-    pub(super) linger: Duration,
+    linger: Option<Duration>,
     url: String,
     /// Whether the one-time log line about tolerated outages (`Grace::log_survivable_outage`) is still to be
     /// written.
@@ -116,7 +128,7 @@ impl<'a> Session<'a> {
             is_verbose: global.json || one_shot.is_none(),
             file,
             dir: dir.path().to_owned(),
-            linger: Duration::ZERO,
+            linger: options.linger,
             url,
             should_log_timing: Cell::new(runs_jobs && one_shot.is_none()),
             grace: options.grace,
@@ -124,10 +136,13 @@ impl<'a> Session<'a> {
         })
     }
 
-    /// Sets how long to wait after COMMAND exits, so that its in-flight requests can complete. Call this
-    /// before [`connect`](Self::connect).
-    pub(crate) fn set_linger(&mut self, linger: Duration) {
-        (self.linger, self.url) = (linger, with_linger(&self.url, linger));
+    /// Returns how long the next leader must wait after a run of COMMAND.
+    pub(crate) fn linger(&self, ended: &Ended, leadership: &LeadershipHandle) -> Duration {
+        self.linger.unwrap_or(if ended.may_be_cut_off() {
+            leadership.timing().linger
+        } else {
+            Duration::ZERO
+        })
     }
 
     /// Returns the coordinator, and connects on the first call.
@@ -139,7 +154,7 @@ impl<'a> Session<'a> {
         if let Some(timing) = coordinator.timing()
             && self.should_log_timing.take()
         {
-            Grace::new(self.grace, &timing).log_survivable_outage(&timing, &self.url);
+            Grace::new(self.grace, &timing, &self.url).log_survivable_outage(&timing, &self.url);
         }
         let notice = profile(&coordinator)?.shutdown_notice();
         let _ = self.connected.set((coordinator, notice));
@@ -156,7 +171,7 @@ impl<'a> Session<'a> {
     /// Waits until the deadline is far enough away to start COMMAND. Returns `None` if the leadership ends or
     /// begins to stop first.
     pub(crate) async fn room_to_start(&self, leadership: &LeadershipHandle) -> Option<Grace> {
-        let grace = Grace::new(self.grace, leadership.timing());
+        let grace = Grace::new(self.grace, leadership.timing(), &self.url);
         // `connect` could not log the timing if the service was unreachable at startup.
         if self.should_log_timing.take() {
             grace.log_survivable_outage(leadership.timing(), &self.url);
@@ -170,8 +185,9 @@ impl<'a> Session<'a> {
     /// Closes the session. A stop signal cancels the wait.
     pub(crate) async fn leave(&self, signals: &mut Signals) {
         let Some((coordinator, _)) = self.connected.get() else { return };
+        let linger = coordinator.timing().map_or(Duration::ZERO, |timing| timing.linger);
         let unanswered = async {
-            sleep(LEAVE_WITHIN).await;
+            sleep(LEAVE_WITHIN + self.linger.unwrap_or_default().max(linger)).await;
             // A missing session file means that the session has been closed. An embedded Raft or Paxos member
             // then stays up for a limited time to preserve the others' quorum, so do not time out.
             if parameter(&self.url, "node").is_some() && !self.file.exists() {

@@ -6,8 +6,7 @@ use anyhow::{Context, Result, bail};
 use clap::Args;
 use election::{ElectionName, clock::Instant};
 use election_core::backend::should_log;
-use rustix::process::{Pid, Signal};
-use tokio::time::sleep;
+use rustix::process::Signal;
 
 use super::{
     checkpoint_socket::{self, CheckpointSocket},
@@ -41,7 +40,7 @@ pub(crate) struct Supervision {
 pub(crate) struct Supervisor<'a> {
     session: &'a Session<'a>,
     supervision: &'a Supervision,
-    /// The main child is the watchdog.
+    /// The main child is the watchdog's [guardian](super::guardian), which ends in the same way as the watchdog.
     children: Children,
     dir: RuntimeDir,
     /// Set while a watchdog waits for the next run.
@@ -212,18 +211,21 @@ impl<'a> Supervisor<'a> {
         let Running { mut ended, drain, deadline, last_deadline, .. } = running;
         // A watchdog that exits normally has no children left. If it was killed, its children are now ours.
         ended.code = watchdog.filter(|status| status.exited()).map(exit_code);
+        ended.was_signalled = ended.signal.is_some();
         // Ignore SIGHUP, SIGQUIT or SIGALRM if COMMAND survived it: it was a request to reload or to dump
         // threads.
         ended.signal =
             ended.signal.filter(|signal| signal.is_final() || ended.code == Some(signal.exit_code()));
+        ended.left_processes = orders.command_left_processes();
         ended.is_past_deadline = Instant::now() >= deadline;
         let was_late = Instant::now() >= grace.before(deadline).terminate_at();
         if ended.code.is_none() {
             let why =
                 if was_late { "the grace time is over" } else { "stopping the command without a grace time" };
+            let helpers = children.main_and_its_children();
             let mut pids = children.signal_all(Signal::KILL);
-            // Log here, because we have just killed the watchdog too. Omit the watchdog's own pid.
-            pids.retain(|pid| Pid::from_raw(pid.cast_signed()) != children.main());
+            // Log here, because we have just killed the watchdog too. Omit its pid, and that of its guardian.
+            pids.retain(|pid| !helpers.contains(pid));
             if !pids.is_empty() {
                 tracing::warn!(event = "killed", ?pids, "{why}: sent SIGKILL");
             }
@@ -253,15 +255,13 @@ impl<'a> Supervisor<'a> {
             }
         }
         drain.correct(&mut ended).await;
-        if !session.linger.is_zero() {
-            sleep(session.linger).await;
-        }
         Ok(ended)
     }
 
     /// Kills a watchdog that is still waiting for its run. If the supervisor were only dropped, that watchdog
     /// would conclude that `elect` had died.
     pub(crate) async fn close(&mut self) {
-        self.children.kill_main().await;
+        self.children.note_bystanders();
+        self.children.kill_all().await;
     }
 }

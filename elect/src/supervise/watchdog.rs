@@ -4,6 +4,7 @@
 //! it kills itself with SIGKILL instead, which cannot be mistaken for an exit code.
 
 use std::{
+    cell::Cell,
     ffi::OsString,
     fs,
     future::pending,
@@ -23,7 +24,7 @@ use election_core::session_file::ProcessId;
 use rustix::{
     fs::{Mode, OFlags, open},
     pipe::{PipeFlags, pipe_with},
-    process::{Signal, getpid, kill_process, setsid},
+    process::{Signal, setsid},
     time::{
         Itimerspec, TimerfdClockId, TimerfdFlags, TimerfdTimerFlags, Timespec, timerfd_create,
         timerfd_settime,
@@ -42,10 +43,11 @@ use super::{
     deadline_file,
     exec::{Exec, own_program},
     grace::Stop,
+    guardian::{Guardian, die},
     session::Session,
     signals::{Received, Signals},
 };
-use crate::{exit, options::Global, stderr};
+use crate::options::Global;
 
 /// Maximum duration of one tokio sleep. Tokio's timers do not advance while the machine is suspended.
 const LONGEST_SLEEP: Duration = Duration::from_millis(100);
@@ -75,23 +77,37 @@ pub(crate) enum Order {
 pub(crate) struct Orders {
     /// When this pipe closes, the watchdog concludes that `elect run` has died.
     writer: OwnedFd,
-    /// Receives a byte when COMMAND has exited on its own.
+    /// Receives a byte when COMMAND has exited on its own: 1 if it has left processes behind, otherwise 0.
     report: pipe::Receiver,
+    reported: Cell<u8>,
 }
 
 impl Orders {
     pub(crate) fn new() -> Result<Self> {
-        Ok(Self { writer: both_ends()?, report: pipe::Receiver::from_owned_fd(both_ends()?)? })
+        Ok(Self {
+            writer: both_ends()?,
+            report: pipe::Receiver::from_owned_fd(both_ends()?)?,
+            reported: Cell::new(0),
+        })
     }
 
     /// Waits until COMMAND has exited on its own. Its descendants may still be running. Cancel safe.
     pub(crate) async fn command_ended(&self) {
         while self.report.readable().await.is_ok() {
-            if self.report.try_read(&mut [0]).is_ok() {
-                return;
+            let mut byte = [0];
+            if self.report.try_read(&mut byte).is_ok() {
+                return self.reported.set(byte[0]);
             }
         }
         pending().await
+    }
+
+    /// Returns whether COMMAND's descendants were still running when it exited. Call this after the watchdog has ended.
+    pub(crate) fn command_left_processes(&self) -> bool {
+        // The watchdog's end may have been noticed before its report.
+        let mut byte = [self.reported.get()];
+        let _ = rustix::io::read(&self.report, &mut byte);
+        byte == [1]
     }
 
     /// Sends an order without blocking. If the pipe is full, the order is lost, and the watchdog keeps its
@@ -112,6 +128,7 @@ fn both_ends() -> Result<OwnedFd> {
 
 #[derive(Debug, Args)]
 pub(crate) struct Watchdog {
+    /// The pid of `elect run`, which this module calls the parent, although the guardian stands between them.
     parent: u32,
     /// The parent's descriptor for the pipe that carries orders.
     pipe: i32,
@@ -120,8 +137,6 @@ pub(crate) struct Watchdog {
     /// The parent's temporary directory, which the watchdog removes if the parent dies.
     dir: PathBuf,
     session_file: PathBuf,
-    #[arg(value_parser = humantime::parse_duration)]
-    linger: Duration,
     #[arg(last = true, required = true)]
     command: Vec<OsString>,
 }
@@ -135,13 +150,12 @@ enum End {
 }
 
 impl Watchdog {
-    /// Returns a `Command` that starts a watchdog.
+    /// Returns a `Command` that starts a watchdog under its guardian.
     pub(super) fn command(orders: &Orders, session: &Session, command: &[OsString]) -> Command {
         let mut watchdog = own_program("_watchdog", session.global);
         let pipes = [orders.writer.as_raw_fd(), orders.report.as_raw_fd()];
         watchdog.args(pipes.map(|pipe| pipe.to_string())).args([&session.dir, &session.file]);
-        watchdog.arg(humantime::format_duration(session.linger).to_string()).arg("--").args(command);
-        watchdog
+        Guardian::command(watchdog.arg("--").args(command), session.global)
     }
 
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
@@ -153,7 +167,9 @@ impl Watchdog {
         let pipe = pipe::OpenOptions::new().open_receiver(of_parent(self.pipe));
         let report = pipe::OpenOptions::new().open_sender(of_parent(self.report));
         let parent = ProcessId::with_parent(self.parent);
-        ensure!(parent_id() == self.parent, "`elect run` has died");
+        let guardian = parent_id();
+        let grandparent = || ProcessId::with_parent(guardian).ok().map(|(_, grandparent)| grandparent);
+        ensure!(grandparent() == Some(self.parent), "`elect run` has died");
         let (parent, _) = parent?;
         let mut orders = BufReader::new(pipe.context("cannot open the pipe from `elect run`")?).lines();
         let report = report.context("cannot open the pipe to `elect run`")?;
@@ -161,8 +177,9 @@ impl Watchdog {
         let mut file = None;
         let mut input;
         let end = match next(&mut orders).await {
+            // Without the guardian, `elect run` would not recognise this process and COMMAND as its own.
             Some(Order::Start { variables, stop, deadline_file, is_fed })
-                if Instant::now() < stop.terminate_at() =>
+                if Instant::now() < stop.terminate_at() && parent_id() == guardian =>
             {
                 input =
                     is_fed.then(|| fs::File::options().write(true).open("/proc/self/fd/0")).transpose()?;
@@ -188,12 +205,14 @@ impl Watchdog {
         }
         children.kill_all().await;
 
-        if matches!(end, End::ParentDied) || parent_id() != self.parent {
+        if matches!(end, End::ParentDied)
+            || grandparent().is_some_and(|pid| pid != self.parent && parent_id() == guardian)
+        {
             if let Some(file) = &file {
                 deadline_file::remove(file);
             }
             let files = SessionFiles::new(self.session_file, None)?;
-            files.end_and_log(Proof::WatchdogOf(parent), self.linger).await;
+            files.end_and_log(Proof::WatchdogOf(parent), None).await;
             let _ = fs::remove_dir_all(&self.dir);
             if let Some(file) = &file {
                 let _ = fs::remove_dir_all(deadline_file::temporary_dir(file));
@@ -201,9 +220,7 @@ impl Watchdog {
         } else if let End::Exited(code) = end {
             return Ok(code);
         }
-        stderr::flush(stderr::BEFORE_EXIT);
-        let _ = kill_process(getpid(), Signal::KILL);
-        Ok(exit::TRY_AGAIN)
+        Ok(die())
     }
 }
 
@@ -223,7 +240,7 @@ impl Watch<'_> {
     async fn run(mut self) -> End {
         let code = self.wait(Children::main_ended, Stop::terminate_at).await.map(exit_code);
         if code.is_some() {
-            let _ = rustix::io::write(&self.report, &[0]);
+            let _ = rustix::io::write(&self.report, &[self.children.any_left().into()]);
             let drained = Instant::now() + self.stop.grace_after_end.min(LONGEST_DRAIN);
             self.wait(Children::all_ended, |stop| stop.terminate_at().min(drained)).await;
         }

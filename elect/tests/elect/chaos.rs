@@ -13,7 +13,7 @@ use rustix::process::Signal;
 use testkit::proxy::Proxy;
 
 use crate::{
-    supervised::{child_of, claiming, ensure_dead_in_time, send, service, ticker, ticking},
+    supervised::{child_of, claiming, ensure_dead_in_time, send, service, ticker, ticking, watchdog_of},
     support::{ELECT, Running, Site, finish, on_backends},
 };
 
@@ -57,8 +57,8 @@ impl Machine {
                 KillSupervisor => drop(self.supervisor.kill()?),
                 PauseCommand => send(command, Signal::STOP)?,
                 PauseSupervisor => self.supervisor.pause()?,
-                KillWatchdog => send(child_of(self.supervisor.id())?, Signal::KILL)?,
-                PauseWatchdog => send(child_of(self.supervisor.id())?, Signal::STOP)?,
+                KillWatchdog => send(watchdog_of(self.supervisor.id())?, Signal::KILL)?,
+                PauseWatchdog => send(watchdog_of(self.supervisor.id())?, Signal::STOP)?,
             }
         }
         Ok(())
@@ -85,7 +85,7 @@ async fn commands_never_overlap(site: Site) -> Result<()> {
         &[CutOff, KillSupervisor],
     ] {
         let machine = machines.iter_mut().find(|machine| machine.id == leader.id).context("a machine")?;
-        machine.inject(faults, child_of(child_of(machine.supervisor.id())?)?)?;
+        machine.inject(faults, child_of(watchdog_of(machine.supervisor.id())?)?)?;
         let next = ticking(&site, leader.token).await.with_context(|| format!("after {faults:?}"))?;
         ensure_dead_in_time(&site, &leader.pids).with_context(|| format!("two leaders after {faults:?}"))?;
         machine.link.heal().await?;

@@ -20,7 +20,7 @@ use tokio::time::sleep;
 use crate::{
     run::{UNTIL_GO, wrapped},
     serve::Server,
-    supervised::{child_of, ensure_dead_in_time, gains, has, lines},
+    supervised::{child_of, ensure_dead_in_time, gains, has, lines, watchdog_of},
     support::{ELECT, Ended, Running, Site, finish, finish_until, on_backends},
 };
 
@@ -186,7 +186,7 @@ async fn when_cut_off_the_job_is_dead_before_its_tick_is_repeated_and_cron_stays
     let (link, url) = site.proxied().await?;
     let stubborn = format!("trap '' TERM; {UNTIL_GO}");
     let first = Running::started(&cron(&site, &["--url", &url], "* * * * * *", &stubborn)).await?;
-    let job = child_of(child_of(first.id())?)?;
+    let job = child_of(watchdog_of(first.id())?)?;
     let second =
         site.standby(&cron(&site, &["--id", "b"], "* * * * * *", "echo attempt $ELECT_ATTEMPT")).await?;
     link.sever();
@@ -266,7 +266,6 @@ async fn the_time_zone_counts_and_a_wrong_schedule_is_refused() -> Result<()> {
         (&["--time-zone", "Mars/Olympus"], RARELY, "Mars/Olympus"),
         (&["--time-zone", "Asia/Tokyo"], "@every 1h", "cannot have a time zone"),
         (&["--at-most-once", "--attempts", "2"], RARELY, "cannot be used with"),
-        (&["--once", "--linger", "1s"], RARELY, "--linger"),
     ] {
         finish(&cron(&site, options, schedule, "touch ran")).await?.assert_logs(125, says);
     }
@@ -276,6 +275,40 @@ async fn the_time_zone_counts_and_a_wrong_schedule_is_refused() -> Result<()> {
     let site = Site::any().await?;
     let tokyo = finish(&once(&site, &["--time-zone", "Asia/Tokyo"], "echo $ELECT_TICK")).await?;
     assert!(tokyo.stdout.ends_with("-02-28T15:00:00Z\n"), "{tokyo:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn once_needs_a_time_zone_only_where_the_hosts_zone_matters() -> Result<()> {
+    for (host, options, schedule, runs) in [
+        ("America/New_York", &[][..], "0 9,21 * * *", false),
+        ("Europe/London", &[], "@daily", false),
+        ("Asia/Kolkata", &[], "@hourly", false),
+        ("America/New_York", &["--time-zone", "UTC"], "0 9,21 * * *", true),
+        ("America/New_York", &[], "*/5 * * * *", true),
+        ("America/New_York", &[], "@every 24h", true),
+        ("UTC", &[], "0 9,21 * * *", true),
+    ] {
+        let site = Site::any().await?;
+        let mut command = cron(&site, &[&["--once"][..], options].concat(), schedule, "echo ran");
+        let ended = finish(command.env("TZ", host)).await?;
+        let is_refused = ended.code == Some(125) && ended.stderr.contains("needs `--time-zone`");
+        assert!(
+            ended.stdout.contains("ran") == runs && is_refused != runs,
+            "{schedule} in {host}: {ended:?}"
+        );
+    }
+    Ok(())
+}
+
+#[tokio::test]
+async fn the_idempotency_key_differs_between_jobs_and_not_between_attempts() -> Result<()> {
+    let script = "echo $ELECT_IDEMPOTENCY_KEY $ELECT_TICK; [ $ELECT_ATTEMPT = 2 ]";
+    for site in [Site::any().await?, Site::any().await?] {
+        let ran = finish(&once(&site, &["--attempts", "2"], script)).await?.stdout;
+        let tick = ran.split_whitespace().nth(1).context("it has not run")?.parse::<Tick>()?;
+        assert_eq!(ran, format!("{}@{tick} {tick}\n", site.election("e")).repeat(2));
+    }
     Ok(())
 }
 

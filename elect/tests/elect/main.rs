@@ -7,6 +7,7 @@ mod command_line;
 mod cron;
 mod examples;
 mod idle;
+mod linger;
 mod machine;
 mod observe;
 mod page;

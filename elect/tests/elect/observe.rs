@@ -144,3 +144,14 @@ async fn status_warns_if_etcd_does_not_compact_its_history() -> Result<()> {
     finish(&elect(&["status", "--url", &url, "e"])).await?.assert_logs(0, "--auto-compaction-retention");
     Ok(())
 }
+
+on_backends!(commands_that_only_read_create_no_znode: zk = Zk);
+async fn commands_that_only_read_create_no_znode(site: Site) -> Result<()> {
+    for arguments in [&["status"][..], &["status", "e"], &["checkpoint", "e"]] {
+        let ended = finish(&site.elect(arguments)).await?;
+        assert!(matches!(ended.code, Some(0 | 1)), "{ended:?}");
+    }
+    let admin = zookeeper_client::Client::connect(&site.service.endpoints()[0]).await?;
+    assert_eq!(admin.check_stat(&format!("/{}", site.root)).await?, None);
+    Ok(())
+}

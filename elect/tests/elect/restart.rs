@@ -11,7 +11,7 @@ use tokio::time::sleep;
 
 use crate::{
     run::wrapped,
-    supervised::{child_of, death_of, send, service},
+    supervised::{child_of, death_of, send, service, watchdog_of},
     support::{ELECT, PATIENCE, Running, Site},
 };
 
@@ -88,10 +88,11 @@ async fn the_session_of_a_killed_elect_run_stays_while_an_orphan_may_run() -> Re
     let run = site.elect(&["run", "--url", &url(&site), &site.election("e"), "--", "bash", "-c", script]);
     let run = Running::start(&wrapped(&CONTAINER[..1], &run))?;
     let (orphan, leader) = (run.prints("").await?.parse()?, next_leader(&site, None).await?);
-    let watchdog = child_of(run.id())?;
-    let shell = child_of(watchdog)?;
+    let watchdog = watchdog_of(run.id())?;
+    let (guardian, shell) = (child_of(run.id())?, child_of(watchdog)?);
     run.pause()?;
-    send(watchdog, Signal::KILL)?;
+    send(guardian, Signal::STOP)?;
+    [watchdog, guardian].into_iter().try_for_each(|pid| send(pid, Signal::KILL))?;
     run.kill()?;
     death_of(&[watchdog, shell]).await?;
     let spared = harmless_successor(&site, leader).await;
@@ -117,7 +118,7 @@ async fn a_restarted_elect_container_waits_for_the_work_of_its_predecessor() -> 
         };
         // The kernel releases the lock of PID 1 before it kills the watchdog, so the watchdog must hold the
         // lock too.
-        assert_safe!(children(child_of(first.id())?).into_iter().all(has_lock));
+        assert_safe!(children(child_of(first.id())?).into_iter().flat_map(children).all(has_lock));
         first.kill()?;
         let _restarted = Running::start(&command)?;
         next_leader(&site, leader).await?;

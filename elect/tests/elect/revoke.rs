@@ -222,7 +222,8 @@ async fn the_session_of_a_dead_raft_member_is_ended_through_the_others() -> Resu
 
 #[tokio::test]
 async fn the_session_of_a_dead_paxos_member_is_ended_through_the_others() -> Result<()> {
-    revoke_a_member(|members, _| format!("paxos+tls://{members}?ttl=5s&heartbeat=100ms")).await
+    revoke_a_member(|members, _| format!("paxos+tls://{members}?ttl=5s&heartbeat=100ms&accept_data_loss=yes"))
+        .await
 }
 
 async fn revoke_a_member(url: impl Fn(&str, usize) -> String) -> Result<()> {

@@ -3,14 +3,11 @@
 use std::{fs, process::Command, time::Duration};
 
 use anyhow::{Context, Result};
-use election::clock::Instant;
-use election_conformance::assert_safe;
 use rustix::process::Signal;
 use serde_json::Value;
 use testkit::{
     Backend,
     need::{self, Tool},
-    service::slowed,
     until,
 };
 
@@ -18,6 +15,7 @@ use crate::{
     machine::Cgroup,
     supervised::{
         Leader, child_of, death_of, ensure_dead, ensure_dead_in_time, lines, send, ticker, ticking,
+        watchdog_of,
     },
     support::{ELECT, PATIENCE, Running, Site, elect, finish, on_backends},
 };
@@ -53,7 +51,7 @@ pub(crate) fn wrapped(wrapper: &[&str], command: &Command) -> Command {
 on_backends!(a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead);
 async fn a_crashed_command_is_replaced_without_the_ttl_after_its_orphan_is_dead(site: Site) -> Result<()> {
     let (first, leader, _second) = two_tickers(&site, &site.lasting_url()).await?;
-    send(child_of(child_of(first.id())?)?, Signal::KILL)?;
+    send(child_of(watchdog_of(first.id())?)?, Signal::KILL)?;
     first.ended().await?.assert_code(137);
     ensure_dead(&leader.pids).context("SAFETY BROKEN")?;
     assert_eq!(site.queue_length().await?, 1);
@@ -105,7 +103,7 @@ async fn a_command_that_runs_out_of_memory_is_replaced_without_the_ttl() -> Resu
 on_backends!(when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_session);
 async fn when_elect_is_killed_its_watchdog_stops_the_command_and_ends_the_session(site: Site) -> Result<()> {
     let (first, leader, _second) = two_tickers(&site, &site.lasting_url()).await?;
-    let watchdog = child_of(first.id())?;
+    let watchdog = watchdog_of(first.id())?;
     first.kill()?;
     death_of(&[watchdog]).await?;
     ensure_dead(&leader.pids).context("SAFETY BROKEN")?;
@@ -143,7 +141,7 @@ async fn when_elect_is_paused_its_watchdog_stops_the_command_before_the_successo
 }
 
 #[tokio::test]
-async fn a_command_outlives_many_deadlines_and_check_fails_when_both_supervisors_are_paused() -> Result<()> {
+async fn a_command_outlives_many_deadlines_and_check_fails_when_all_supervisors_are_paused() -> Result<()> {
     let site = Site::any().await?;
     let script = r#"while "$ELECT" check; do cat "$ELECT_DEADLINE_FILE" >> seen; sleep 0.2; done
         "$ELECT" check; echo "no: $?"; sleep 60"#;
@@ -154,11 +152,11 @@ async fn a_command_outlives_many_deadlines_and_check_fails_when_both_supervisors
         Ok(extended.filter(|extended| *extended > site.service.ttl()))
     })
     .await?;
-    let watchdog = child_of(run.id())?;
+    let helpers = [child_of(run.id())?, watchdog_of(run.id())?];
     run.pause()?;
-    send(watchdog, Signal::STOP)?;
+    helpers.iter().try_for_each(|pid| send(*pid, Signal::STOP))?;
     let said = run.prints("no: ").await;
-    send(watchdog, Signal::CONT)?;
+    helpers.iter().rev().try_for_each(|pid| send(*pid, Signal::CONT))?;
     run.resume()?;
     assert_eq!(said?, "no: 1");
     assert_eq!(run.ended().await?.code, Some(75));
@@ -166,13 +164,32 @@ async fn a_command_outlives_many_deadlines_and_check_fails_when_both_supervisors
 }
 
 #[tokio::test]
-async fn the_kernel_kills_the_command_when_both_supervisors_are_killed() -> Result<()> {
+async fn pkill_of_everything_that_mentions_elect_also_ends_the_commands_children() -> Result<()> {
+    let site = Site::any().await?;
+    let run = ticker(&site, &site.lasting_url(), "a")?;
+    let leader = ticking(&site, 0).await?;
+    let guardian = child_of(run.id())?;
+    let matches = |pid: &u32| {
+        let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+        (read("comm") + &read("cmdline")).contains("elect")
+    };
+    let supervisors: Vec<u32> =
+        [run.id(), guardian, child_of(guardian)?].into_iter().filter(matches).collect();
+    // `elect run` must not have the time to clean up after its watchdog.
+    run.pause()?;
+    supervisors.iter().rev().try_for_each(|pid| send(*pid, Signal::KILL))?;
+    death_of(&leader.pids).await
+}
+
+#[tokio::test]
+async fn the_kernel_kills_the_command_when_all_supervisors_are_killed() -> Result<()> {
     let site = Site::any().await?;
     let run = Running::started(&shell(&site, &[], UNTIL_GO)).await?;
-    let watchdog = child_of(run.id())?;
+    let (guardian, watchdog) = (child_of(run.id())?, watchdog_of(run.id())?);
     let command = child_of(watchdog)?;
     run.pause()?;
-    send(watchdog, Signal::KILL)?;
+    send(guardian, Signal::STOP)?;
+    [watchdog, guardian].into_iter().try_for_each(|pid| send(pid, Signal::KILL))?;
     run.kill()?;
     death_of(&[command]).await
 }
@@ -243,6 +260,20 @@ async fn failures_have_exit_codes_of_their_own() -> Result<()> {
             75,
             "127.0.0.1:1",
         ),
+        (
+            &[
+                "run",
+                "--url",
+                "redis://127.0.0.1:1?replicas=yes&max_ttl=25s",
+                "--grace",
+                "4s",
+                election,
+                "--",
+                "true",
+            ],
+            125,
+            "raise `max_ttl` by 10s",
+        ),
         (&["check"], 125, "inside the COMMAND"),
     ] {
         let ended = finish(&site.elect(arguments)).await?;
@@ -259,6 +290,14 @@ async fn a_long_grace_time_lengthens_a_session_whose_ttl_is_not_given() -> Resul
     let ended =
         finish(&shell(&site, &["--url", &url, "--grace", "20s"], r#""$ELECT" check --at-least 60s"#)).await?;
     ended.assert_code(0);
+    Ok(())
+}
+
+on_backends!(the_longest_grace_time_that_a_ttl_allows_is_not_shortened);
+async fn the_longest_grace_time_that_a_ttl_allows_is_not_shortened(site: Site) -> Result<()> {
+    let grace = format!("{}ms", site.service.ttl().as_millis() / 5);
+    let ended = finish(&shell(&site, &["--url", &site.url(), "--grace", &grace], "true")).await?;
+    assert!(ended.code == Some(0) && !ended.stderr.contains("grace"), "{ended:?}");
     Ok(())
 }
 
@@ -301,7 +340,7 @@ async fn the_command_can_read_the_terminal_and_gets_ctrl_c_once() -> Result<()> 
     let site = Site::any().await?;
     let command = r#"trap 'echo >> interrupts' INT; trap 'exit 7' USR1; read line; echo $line > read
         until [ -s interrupts ]; do sleep 0.02; done
-        kill -USR1 $(cut -d' ' -f4 /proc/$PPID/stat); while :; do sleep 0.02; done"#;
+        parent() { cut -d' ' -f4 /proc/$1/stat; }; kill -USR1 $(parent $(parent $PPID)); while :; do sleep 0.02; done"#;
     fs::write(site.path("command"), command)?;
     let keys = r#"echo hello; until [ -s read ] || [ ! -d "$PWD" ]; do sleep 0.02; done; printf '\003'"#;
     let run = format!("exec {ELECT} run {} -- sh command", site.election("e"));
@@ -390,18 +429,6 @@ async fn check_fails_as_soon_as_the_loss_is_known() -> Result<()> {
 }
 
 #[tokio::test]
-async fn linger_delays_the_successor() -> Result<()> {
-    let (site, delay) = (Site::any().await?, slowed(Duration::from_secs(1)));
-    let before = Instant::now();
-    let linger = format!("{}ms", delay.as_millis());
-    let first = Running::started(&shell(&site, &["--linger", &linger], "echo started")).await?;
-    assert_eq!(finish(&shell(&site, &[], "true")).await?.code, Some(0));
-    assert_safe!(Instant::now() >= before + delay, "the successor did not wait for --linger");
-    assert_eq!(first.ended().await?.code, Some(0));
-    Ok(())
-}
-
-#[tokio::test]
 async fn as_process_1_with_a_read_only_tmp_it_reaps_orphans_and_obeys_sigterm() -> Result<()> {
     let site = Site::needing(&[Tool::Namespaces]).await?;
     let container = |script: &str| {
@@ -409,7 +436,8 @@ async fn as_process_1_with_a_read_only_tmp_it_reaps_orphans_and_obeys_sigterm() 
         Running::start(&wrapped(&unshare, &shell(&site, &[], script)))
     };
     let script = r#"orphan=$(sleep 0 & echo $!); while [ -e /proc/$orphan ]; do sleep 0.02; done
-        "$ELECT" check && trap 'exit 9' TERM && echo "under $(cut -d' ' -f4 /proc/$PPID/stat)"; sleep 60 & wait"#;
+        parent() { cut -d' ' -f4 /proc/$1/stat; }
+        "$ELECT" check && trap 'exit 9' TERM && echo "under $(parent $(parent $PPID))"; sleep 60 & wait"#;
     let leading = container(script)?;
     assert_eq!(leading.prints("under").await?, "under 1");
     let waiting = container("true")?;

@@ -88,6 +88,29 @@ impl Events {
     }
 }
 
+#[tokio::test]
+async fn on_loopback_a_web_page_cannot_read_it_under_its_own_host_name() -> Result<()> {
+    let site = Site::any().await?;
+    let election = site.election("e");
+    for (options, proxied) in [(&[][..], 403), (&["--allow-host", "elect.example"], 200)] {
+        let server = Server::start(&site, &[options, &[&election]].concat()).await?;
+        for (host, status) in [
+            ("localhost:4040", 200),
+            ("127.0.0.1", 200),
+            ("[::1]:4040", 200),
+            ("Elect.Example:443", proxied),
+            ("page.example:4040", 403),
+            ("localhost.page.example", 403),
+        ] {
+            for path in ["/", "/metrics"] {
+                let request = server.client.get(format!("http://{}{path}", server.address));
+                assert_eq!(request.header("host", host).send().await?.status(), status, "{host}{path}");
+            }
+        }
+    }
+    Ok(())
+}
+
 on_backends!(one_sidecar_leads_and_all_are_ready_and_name_it);
 async fn one_sidecar_leads_and_all_are_ready_and_name_it(site: Site) -> Result<()> {
     let election = site.election("billing");

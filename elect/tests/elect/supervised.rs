@@ -120,7 +120,12 @@ pub(crate) async fn claiming(site: &Site, after: u64) -> Result<Leader> {
     .await
 }
 
-/// Returns the oldest child of `parent`: the watchdog of `elect run`, or the COMMAND of a watchdog.
+/// Returns the watchdog of `elect run` or `elect cron`, which is the child of its guardian.
+pub(crate) fn watchdog_of(elect: u32) -> Result<u32> {
+    child_of(child_of(elect)?)
+}
+
+/// Returns the oldest child of `parent`, such as the COMMAND of a watchdog.
 pub(crate) fn child_of(parent: u32) -> Result<u32> {
     let mut children = children(parent);
     // COMMAND is older than the orphans that the watchdog has adopted.

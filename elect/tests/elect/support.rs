@@ -72,7 +72,7 @@ pub(crate) use on_backends;
 /// use [`Site::proxied`].
 pub(crate) struct Site {
     pub(crate) service: Arc<dyn Service>,
-    backend: Backend,
+    pub(crate) backend: Backend,
     pub(crate) root: String,
     /// A directory for the test's files.
     pub(crate) folder: WorkDir,

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use crate::clock::Instant;
+use crate::clock::RawInstant;
 
 /// Returns how long to wait, on the local clock, until `time` has certainly passed.
 pub fn pad_for_drift(time: Duration, drift: f64) -> Duration {
@@ -11,6 +11,6 @@ pub fn pad_for_drift(time: Duration, drift: f64) -> Duration {
 
 /// Returns the time from `now` to `until` without the drift allowance that [`pad_for_drift`] added. Another process
 /// can then continue the wait with its own allowance.
-pub fn time_left(until: Instant, now: Instant, drift: f64) -> Duration {
+pub fn time_left(until: RawInstant, now: RawInstant, drift: f64) -> Duration {
     until.saturating_duration_since(now).div_f64(1.0 + drift)
 }

@@ -52,7 +52,8 @@ impl LockHolder {
 pub struct HandleStore {
     pub(crate) file: Option<SessionFile>,
     pub(crate) lock: Option<Arc<LockFile>>,
-    linger: Duration,
+    /// The `--linger` of the [`LockHolder`], or zero.
+    holder_linger: Duration,
     /// The handles of ended sessions that could not be removed from the service, oldest first. Only the
     /// handles are kept: on ZooKeeper, keeping a session would keep its client alive, and therefore its
     /// records.
@@ -95,8 +96,8 @@ impl HandleStore {
             lock.prune();
             Some(Arc::new(lock))
         });
-        let linger = options.lock_linger.max(holder.map_or(Duration::ZERO, |holder| holder.linger));
-        Self { file, lock, linger, unremoved: watch::Sender::default() }
+        let holder_linger = holder.map_or(Duration::ZERO, |holder| holder.linger);
+        Self { file, lock, holder_linger, unremoved: watch::Sender::default() }
     }
 
     /// Stores the handle of the current session. The coordinator does this after it has opened or renewed a session, so a
@@ -118,14 +119,14 @@ impl HandleStore {
     pub(crate) fn refresh(&self, handle: String, timing: &Timing) {
         self.record(&handle, timing);
         if let Some(file) = &self.file {
-            file.refresh(handle);
+            file.refresh(handle, timing.linger);
         }
     }
 
     fn record(&self, handle: &str, timing: &Timing) {
         if let Some(lock) = &self.lock {
             let handles = [&self.unremoved.borrow()[..], &[handle.to_owned()]].concat();
-            lock.record(timing.margin.saturating_add(self.linger), &handles);
+            lock.record(timing.margin.saturating_add(timing.linger.max(self.holder_linger)), &handles);
         }
     }
 }

@@ -23,3 +23,11 @@ pub fn check_record_format(name: &str) -> Result<()> {
          upgrade this process"
     )).into_final())
 }
+
+/// Returns the final error for stored data in a format other than 1. `what` names the data.
+#[must_use]
+pub fn unknown_format(what: &str, format: &str) -> Error {
+    let format: String = format.chars().take(16).collect();
+    let why = format!("{what} has format {format:?}, and this version reads format 1: upgrade this process");
+    Error::invalid_config(why).into_final()
+}

@@ -86,7 +86,8 @@ impl Revoker {
     ///
     /// **The session's process, and every process that it started, must be dead**, or there can be two
     /// leaders. The revoker must also be connected to the service in which the session
-    /// [`exists`](Self::exists). This function checks neither condition; `elect revoke` checks both.
+    /// [`exists`](Self::exists). This function checks neither condition; `elect revoke` checks both. Nor does it
+    /// wait for the [linger](crate::Timing::linger): do that first, so that the dead process's requests can complete.
     ///
     /// # Errors
     /// As [`exists`](Self::exists). The session then expires with its TTL.

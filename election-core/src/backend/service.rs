@@ -301,6 +301,16 @@ pub trait CandidateRecord: Send + Sync + 'static {
     /// The coordinator retries a retryable error.
     fn load_checkpoint(&self) -> impl Future<Output = Result<Checkpoint>> + Send;
 
+    /// Returns how the service can lose checkpoints in ordinary operation, such as a restart, and how to prevent that.
+    /// The coordinator then refuses the application's checkpoints, unless the settings
+    /// [accept the risk](SessionOptions::accept_data_loss). By default the service is durable.
+    ///
+    /// # Errors
+    /// The coordinator retries a retryable error.
+    fn volatility(&self) -> impl Future<Output = Result<Option<&'static str>>> + Send {
+        async { Ok(None) }
+    }
+
     /// Makes one attempt to save the checkpoint with the leadership's `token`. If the previous load or save
     /// was answered, this takes one request and one commit. Calls to this method and to `load_checkpoint`
     /// never overlap, but can be dropped at any point.

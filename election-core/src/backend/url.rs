@@ -210,6 +210,7 @@ impl<'a> Url<'a> {
             options.set_lock_dir(value);
         }
         self.read("lock_linger", &mut options.lock_linger)?;
+        self.read("accept_data_loss", &mut options.accept_data_loss)?;
         let file = self.take::<PathBuf>("session_file")?;
         options.file = file.map(|path| SessionFile::new(path, self.text)).transpose()?;
         options.url.0 = self.text.to_owned();

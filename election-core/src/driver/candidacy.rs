@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use futures::future::{BoxFuture, pending};
+use futures::future::{BoxFuture, pending, ready};
 use tokio::sync::{Notify, oneshot};
 use tokio::time::sleep;
 
@@ -15,7 +15,7 @@ use super::yielding::Negotiator;
 use crate::backend::{Backend, CandidateRecord, RequestPermit};
 use crate::candidate::{Candidate, ElectionName};
 use crate::checkpoint::Checkpoint;
-use crate::error::{Error, ErrorKind, Operation, Result};
+use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::fencing::FencingToken;
 use crate::leadership::{Hold, LeaderRecord, Leadership, Removed};
 use crate::session::deadline::{Loss, SessionState};
@@ -163,6 +163,22 @@ impl<B: Backend> LeaderRecord for Candidacy<B> {
         let tracked = self.tracked.clone();
         self.request(Operation::Checkpoint, move |record| async move {
             record.save_checkpoint(token, sequence, value).await.inspect(|()| tracked.saved())
+        })
+    }
+
+    fn check_durable(&self) -> BoxFuture<'static, Result<()>> {
+        if self.context.coordinator.backend.options().accept_data_loss {
+            return Box::pin(ready(Ok(())));
+        }
+        let volatility =
+            self.request(Operation::Checkpoint, |record| async move { record.volatility().await });
+        Box::pin(async move {
+            let Some(why) = volatility.await? else { return Ok(()) };
+            let message = format!(
+                "refusing to keep progress in a service that can lose it, because the work would then be repeated. \
+                 {why}. If the work may be repeated, add `accept_data_loss=yes` to the URL"
+            );
+            Err(Error::invalid_config(message).with_backend(B::BACKEND))
         })
     }
 

@@ -9,6 +9,7 @@ use std::sync::{Arc, Weak};
 use crate::clock::{Instant, rounded};
 use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::leadership::Leadership;
+use crate::leadership::ext::LeadershipExt;
 use crate::util::mutex::Mutex;
 
 /// Holds a won leadership until the caller collects it, or the session task takes it to resign it as overdue.
@@ -22,7 +23,7 @@ pub(super) struct Grant(Arc<Slot>);
 impl Grant {
     /// Takes the leadership. Fails if it has already been resigned as overdue.
     pub(super) fn collect(self) -> Result<Leadership> {
-        self.0.lock().take().ok_or_else(|| {
+        self.0.lock().take().inspect(|leadership| leadership.set_has_work(true)).ok_or_else(|| {
             Error::new(ErrorKind::SessionLost, Operation::Campaign).with_message(
                 "the campaign won, but the application did not poll its future within one TTL, so the leadership was resigned",
             )

@@ -86,8 +86,8 @@ impl<S: SessionService> SessionTask<S> {
                 state.end(Loss::Closed);
                 self.phase.send_replace(Phase::Closed(None));
                 // If a leadership was lost rather than resigned, its last action may still be in progress.
-                // Wait out the safety margin of lost leaderships. There is no wait if all were resigned.
-                self.close(session, state.margin_left());
+                // There is no wait if all leaderships were resigned.
+                self.close(session, state.handover_delay());
                 break;
             }
             if let Ended::Lost = ended {
@@ -108,9 +108,9 @@ impl<S: SessionService> SessionTask<S> {
                 self.phase.send_replace(Phase::Opening(None));
             }
             state.end(Loss::SessionExpired);
-            // Closing the session lets the next candidate lead, so wait for the margin first: an action that was
-            // checked just before the deadline may still be in progress.
-            self.close(session, state.timing().margin);
+            // Closing the session lets the next candidate lead, so wait first: an action that was checked just
+            // before the deadline may still be in progress.
+            self.close(session, state.handover_delay().max(state.timing().margin));
             if loss == Some(Loss::Replaced) {
                 // An address that alternates between two servers must not cause a busy loop.
                 sleep(
@@ -124,13 +124,12 @@ impl<S: SessionService> SessionTask<S> {
         }
         self.phase.send_replace(Phase::Closed(None));
         self.service.closing();
-        let margin = stored.map_or(Duration::ZERO, |timing| timing.margin);
         // Wait longer than the close requests' own timeouts, so that their more specific errors are reported.
-        let outcome = self.cleanup.finish(margin + self.timeout * 2).await;
+        let outcome = self.cleanup.finish(self.timeout * 2).await;
         if let (Ok(()), Some(file), Some(timing)) = (&outcome, &self.handles.file, stored) {
             file.remove(&timing).await;
         }
-        // All leaderships have ended, and `finish` has waited for the margin. Keep the lock file if any session is
+        // All leaderships have ended, and `finish` has waited for their work. Keep the lock file if any session is
         // not confirmed to have ended, so that the next coordinator can end it.
         if let Some(lock) = &self.handles.lock {
             if outcome.is_ok() && self.handles.unremoved.borrow().is_empty() {
@@ -362,31 +361,39 @@ enum Ended {
 /// The tasks that remove ended sessions from the service, so that waiting candidates need not wait for the TTL. They
 /// keep running when this is dropped.
 #[derive(Debug, Default)]
-struct SessionCleanup(JoinSet<Result<()>>);
+struct SessionCleanup {
+    tasks: JoinSet<Result<()>>,
+    /// When the last removal starts.
+    last_start: Option<time::Instant>,
+}
 
 impl SessionCleanup {
     /// Starts `removal` after the delay `after`.
     fn begin(&mut self, after: Duration, removal: impl Future<Output = Result<()>> + Send + 'static) {
         // Discard the outcomes of earlier sessions, which `close` does not report.
-        while self.0.try_join_next().is_some() {}
-        self.0.spawn(async move {
+        while self.tasks.try_join_next().is_some() {}
+        self.last_start = self.last_start.max(Some(time::Instant::now() + after));
+        self.tasks.spawn(async move {
             sleep(after).await;
             removal.await
         });
     }
 
-    /// Waits for the removals, for at most `within`, because the process may exit right after `close`.
+    /// Waits for the removals, because the process may exit right after `close`. Gives up `within` after the last one
+    /// has started.
     async fn finish(&mut self, within: Duration) -> Result<()> {
+        let now = time::Instant::now();
+        let limit = self.last_start.unwrap_or(now).max(now) + within;
         let ended = async {
             let mut outcome = Ok(());
-            while let Some(ended) = self.0.join_next().await {
+            while let Some(ended) = self.tasks.join_next().await {
                 let panicked =
                     |error| Err(Error::new(ErrorKind::Unexpected, Operation::Close).with_source(error));
                 outcome = outcome.and(ended.unwrap_or_else(panicked));
             }
             outcome
         };
-        time::timeout(within, ended).await.unwrap_or_else(|_| {
+        time::timeout_at(limit, ended).await.unwrap_or_else(|_| {
             Err(Error::new(ErrorKind::Timeout, Operation::Close).with_message(format!(
                 "closing the session was not confirmed within {within:?}: other candidates may have to wait for its TTL to expire"
             )))
@@ -396,7 +403,7 @@ impl SessionCleanup {
 
 impl Drop for SessionCleanup {
     fn drop(&mut self) {
-        self.0.detach_all();
+        self.tasks.detach_all();
     }
 }
 

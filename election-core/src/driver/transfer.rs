@@ -14,6 +14,7 @@ use crate::clock::rounded;
 use crate::elector::{CandidateStatus, Elector};
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::leadership::Leadership;
+use crate::leadership::ext::LeadershipExt;
 use crate::leadership::leader::Leader;
 use crate::util::backoff::Backoff;
 
@@ -125,6 +126,7 @@ async fn attempt<B: Backend>(
             "another transfer is in progress: wait for it to finish, or for one TTL if its requester was killed",
         ));
     };
+    lock.set_has_work(false);
     let lock = &*progress.lock.insert(lock);
     let obstacle = &mut progress.obstacle;
     let elect = async {

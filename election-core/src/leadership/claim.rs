@@ -38,6 +38,9 @@ pub(crate) trait LeaderRecord: Send + Sync {
         value: Bytes,
     ) -> BoxFuture<'static, Result<()>>;
 
+    /// Fails if the service can lose checkpoints, unless the settings accept that.
+    fn check_durable(&self) -> BoxFuture<'static, Result<()>>;
+
     /// Waits for a request to step down, and verifies it against the election's queue. The future does not
     /// keep the record alive.
     fn step_down_requested(&self) -> BoxFuture<'static, StepDown>;
@@ -78,6 +81,8 @@ pub(super) struct Claim {
     pub(super) session: Arc<SessionState>,
     /// The code of the [`Loss`] that ended the leadership, or 0 if the leadership has not ended.
     ended: AtomicU8,
+    /// Whether work may be running under this claim. If not, nothing can be cut off, and the linger does not apply.
+    pub(super) has_work: AtomicBool,
     /// When the watchdog ends the claim, in nanoseconds on the session's clock, or [`NEVER`].
     watchdog: AtomicU64,
     /// Wakes the tasks in [`until_err`](Self::until_err).
@@ -93,13 +98,16 @@ pub(super) struct Extras {
     /// The state from which `Claim::watchdog` is computed. `check` reads only that atomic, and never takes
     /// this lock.
     countdown: Mutex<Watchdog>,
+    /// The record is not removed before this time, in nanoseconds on the session's clock.
+    handover_at: AtomicU64,
     /// The sequence number of the latest save of the checkpoint.
     pub(super) saves: AtomicU64,
     /// Held during a checkpoint save and its retries, so that no retry is sent after a later save.
     pub(super) saving: tokio::sync::Mutex<()>,
     /// The name of the recipe that manages the checkpoint, once known.
     pub(super) recipe: OnceLock<String>,
-    /// Whether the checkpoint has been loaded, which shows whether a recipe manages it.
+    /// Whether the application has loaded the checkpoint, which shows that it may use checkpoints, and whether a
+    /// recipe manages this one.
     pub(super) is_loaded: AtomicBool,
     /// Why the leader was asked to step down.
     pub(super) step_down: SetOnce<StepDown>,
@@ -131,6 +139,7 @@ impl Claim {
             token,
             session,
             ended: AtomicU8::new(0),
+            has_work: AtomicBool::new(false),
             watchdog: AtomicU64::new(NEVER),
             changed: Notify::new(),
             extras: OnceLock::new(),
@@ -142,13 +151,33 @@ impl Claim {
         self.extras.get_or_init(Box::default)
     }
 
+    /// Returns how long the next leader must wait if this claim's work is cut off.
+    pub(super) fn linger(&self) -> Duration {
+        if self.has_work.load(Ordering::SeqCst) { self.session.timing().linger } else { Duration::ZERO }
+    }
+
+    /// Keeps the record for at least `delay` from now, whether the leadership is resigned or its session is closed.
+    pub(super) fn delay_handover(&self, delay: Duration) {
+        if !delay.is_zero() {
+            let until = self.session.clock().now() + delay;
+            self.extras().handover_at.fetch_max(until.as_nanos(), Ordering::SeqCst);
+            self.session.delay_handover(until);
+        }
+    }
+
+    fn handover_delay(&self) -> Duration {
+        let Some(extras) = self.extras.get() else { return Duration::ZERO };
+        let at = Instant::from_nanos(extras.handover_at.load(Ordering::SeqCst));
+        at.saturating_duration_since(self.session.clock().now())
+    }
+
     /// Ends the claim. Returns `false` if it had already ended.
     pub(super) fn end(&self, loss: Loss) -> bool {
         // Every code fits into a `u8`: see `Loss::code`.
         let code = loss.code() as u8;
         let first = self.ended.compare_exchange(0, code, Ordering::SeqCst, Ordering::SeqCst).is_ok();
         if first {
-            self.session.leadership_ended(loss);
+            self.session.leadership_ended(loss, self.linger());
             gauge!("election_leading").decrement(1.0);
             let step_down = self.step_down().filter(|_| matches!(loss, Loss::Resigned | Loss::Closed));
             counter!("election_ended_total", "why" => step_down.map_or(loss.label(), StepDown::label))
@@ -215,7 +244,7 @@ impl Claim {
         .await
     }
 
-    /// Starts removing the leader's record from the service.
+    /// Starts removing the leader's record from the service, after any [delay](Self::delay_handover).
     ///
     /// After three kinds of loss, another task removes the record instead:
     /// - After [`Loss::Unproven`], the session task closes the session, which removes the record.
@@ -223,21 +252,27 @@ impl Claim {
     /// - After [`Loss::Deposed`], a newly spawned task removes the record. The record may still exist,
     ///   because a backend can report this loss when it has merely given up on the record.
     ///
-    /// Each of these tasks first waits for the safety margin, because an action whose check has just
+    /// Each of these tasks first waits for the safety margin and the linger, because an action whose check has just
     /// succeeded may still be in progress.
     pub(super) fn remove_record(&self, lost: Option<Loss>) -> Option<Removed> {
         if lost == Some(Loss::Stalled) {
             return None;
         }
         let record = self.record.lock().take()?;
-        if lost == Some(Loss::Deposed) && self.session.valid().is_ok() {
-            let margin = self.session.timing().margin;
+        if lost == Some(Loss::Deposed) {
+            self.delay_handover(self.session.timing().margin + self.linger());
+        }
+        let delay = self.handover_delay();
+        if !delay.is_zero() && self.session.valid().is_ok() {
+            let (confirm, removed) = oneshot::channel();
             record.removal_pending();
             self.session.spawn(async move {
-                sleep(margin).await;
-                drop(record.remove());
+                sleep(delay).await;
+                if let Ok(outcome) = record.remove().await {
+                    drop(confirm.send(outcome));
+                }
             });
-            return None;
+            return Some(removed);
         }
         (lost != Some(Loss::Unproven)).then(|| record.remove())
     }
@@ -259,8 +294,8 @@ impl Claim {
         changed
     }
 
-    /// Waits until the leadership ends. If the watchdog has ended it, waits for the safety margin, and then
-    /// removes the leader's record.
+    /// Waits until the leadership ends. If the watchdog has ended it, waits for the safety margin and the linger,
+    /// and then removes the leader's record.
     pub(super) async fn give_up_if_stalled(self: Arc<Self>, timeout: Duration) {
         if self.ended().await == Loss::Stalled {
             let timeout = self.update_watchdog(|watchdog| watchdog.timeout()).unwrap_or(timeout);
@@ -269,7 +304,8 @@ impl Claim {
                 "the leader's work seems to hang, because it did not restart the watchdog in time: giving up the leadership"
             );
             self.record.lock().iter().for_each(|record| record.removal_pending());
-            sleep(self.session.timing().margin.max(timeout / 100)).await;
+            let delay = self.session.timing().margin.max(timeout / 100) + self.linger();
+            sleep(delay.max(self.handover_delay())).await;
             let record = self.record.lock().take();
             if let Some(record) = record {
                 drop(record.remove());

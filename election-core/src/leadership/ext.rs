@@ -1,6 +1,7 @@
 //! [`LeadershipExt`]: how workers and recipes control the leader's work.
 
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use bytes::Bytes;
@@ -38,6 +39,17 @@ pub trait LeadershipExt {
     /// handles wait in `sleep` or `idle`. After this call, those waits pause the countdown.
     fn leave_watchdog(&self);
 
+    /// Returns the timeout of the watchdog, if the application has set one and the leadership is valid.
+    fn own_watchdog(&self) -> Option<Duration>;
+
+    /// Sets whether work may be running under this leadership, as it may once a campaign has returned. A leadership
+    /// without work has no [linger](crate::Timing::linger).
+    fn set_has_work(&self, has_work: bool);
+
+    /// Keeps the next leader from starting for `delay` from now, even if this leader resigns or closes its session.
+    /// Call this with the [linger](crate::Timing::linger) when work has been cut off.
+    fn delay_handover(&self, delay: Duration);
+
     /// Ends the leadership as if a watchdog with this timeout had fired.
     fn stall(&self, timeout: Duration);
 
@@ -57,11 +69,31 @@ pub trait LeadershipExt {
     /// Cancel safe.
     fn turn_requested(&self) -> impl Future<Output = ()> + Send;
 
+    /// Checks that the application may keep its progress in the checkpoint.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](crate::ErrorKind::InvalidConfig) if the service can lose checkpoints and the settings do not
+    /// [accept that](crate::SessionOptions::accept_data_loss). Otherwise as
+    /// [`load_checkpoint`](LeadershipHandle::load_checkpoint).
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    fn check_durable(&self) -> impl Future<Output = Result<()>> + Send;
+
+    /// Loads a checkpoint that belongs to the recipe, which must cope with the loss of that checkpoint.
+    ///
+    /// # Errors
+    /// As [`load_checkpoint`](LeadershipHandle::load_checkpoint), except that the service need not be durable.
+    ///
+    /// # Cancel safety
+    /// Cancel safe: it only reads.
+    fn load_managed_checkpoint(&self) -> impl Future<Output = Result<Checkpoint>> + Send;
+
     /// Saves a [managed checkpoint](crate::recipe::MANAGED_CHECKPOINT).
     ///
     /// # Errors
     /// As [`save_checkpoint`](LeadershipHandle::save_checkpoint), except that a managed checkpoint does not
-    /// cause `Refused`.
+    /// cause `Refused`, and the service need not be durable.
     ///
     /// # Cancel safety
     /// As [`save_checkpoint`](LeadershipHandle::save_checkpoint).
@@ -93,6 +125,20 @@ impl LeadershipExt for LeadershipHandle {
         self.claim.update_watchdog(|watchdog| self.set_busy(watchdog, false));
     }
 
+    fn own_watchdog(&self) -> Option<Duration> {
+        let timeout =
+            self.claim.update_watchdog(|watchdog| watchdog.timeout().filter(|_| !watchdog.is_internal));
+        timeout.filter(|_| self.claim.valid().is_ok())
+    }
+
+    fn set_has_work(&self, has_work: bool) {
+        self.claim.has_work.store(has_work, Ordering::SeqCst);
+    }
+
+    fn delay_handover(&self, delay: Duration) {
+        self.claim.delay_handover(delay);
+    }
+
     fn stall(&self, timeout: Duration) {
         if self.claim.valid().is_ok() && self.claim.end(Loss::Stalled) {
             // `give_up_if_stalled` waits for at least 1% of the watchdog's timeout before it removes the
@@ -114,6 +160,14 @@ impl LeadershipExt for LeadershipHandle {
 
     async fn turn_requested(&self) {
         self.claim.extras().turn_requested.notified().await;
+    }
+
+    async fn check_durable(&self) -> Result<()> {
+        self.read(|record| record.check_durable()).await
+    }
+
+    async fn load_managed_checkpoint(&self) -> Result<Checkpoint> {
+        self.read(|record| record.load_checkpoint()).await.inspect(|checkpoint| self.note_recipe(checkpoint))
     }
 
     async fn save_managed_checkpoint(&self, value: Bytes) -> Result<()> {

@@ -352,7 +352,8 @@ impl LeadershipHandle {
     /// Call this method when the work starts and whenever it makes progress.
     ///
     /// When the watchdog fires, [`check`](Self::check) fails with [`Loss::Stalled`]. The leader's record is
-    /// removed after the [safety margin](Timing::margin), or after `timeout / 100` if that is longer.
+    /// removed after the [safety margin](Timing::margin), or `timeout / 100` if that is longer, plus the
+    /// [linger](Timing::linger).
     ///
     /// The watchdog cannot interrupt a blocked call, which may return while another process leads. Send the
     /// [token](Self::token) with every write.

@@ -9,6 +9,7 @@ use futures::future::BoxFuture;
 use tokio::time::{sleep, timeout};
 
 use super::claim::LeaderRecord;
+use super::ext::LeadershipExt;
 use super::handle::{LeadershipHandle, depose};
 use crate::checkpoint::{Checkpoint, check_size};
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
@@ -72,9 +73,10 @@ impl LeadershipHandle {
     /// # Cancel safety
     /// Cancel safe: it only reads.
     pub async fn load_checkpoint(&self) -> Result<Checkpoint> {
-        let load = self.request(Operation::Checkpoint, |record| record.load_checkpoint());
-        let checkpoint = self.while_held(Operation::Checkpoint, load).await?;
-        self.note_recipe(&checkpoint);
+        if !self.claim.extras().is_loaded.load(Ordering::SeqCst) {
+            self.check_durable().await?;
+        }
+        let checkpoint = self.load_managed_checkpoint().await?;
         self.claim.extras().is_loaded.store(true, Ordering::SeqCst);
         Ok(checkpoint)
     }
@@ -91,6 +93,8 @@ impl LeadershipHandle {
     /// # Errors
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the value exceeds [`MAX_CHECKPOINT_BYTES`](crate::MAX_CHECKPOINT_BYTES).
     ///   The checkpoint is unchanged.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig) on Paxos, and on a Redis server that is not known to be durable,
+    ///   unless the settings [accept the loss of checkpoints](crate::SessionOptions::accept_data_loss).
     /// - [`PermissionDenied`](ErrorKind::PermissionDenied) if a permission is missing at startup.
     /// - [`Refused`](ErrorKind::Refused) if a recipe manages the checkpoint.
     /// - [`NotLeader`](ErrorKind::NotLeader), with the [`Loss`] as its cause, if the leadership has ended.
@@ -112,6 +116,14 @@ impl LeadershipHandle {
             self.refuse_if_managed()
         };
         self.save_if(permission, value.into()).await
+    }
+
+    /// Sends a request that reads the checkpoint, or the service's settings for it.
+    pub(super) async fn read<T>(
+        &self,
+        attempt: impl Fn(&dyn LeaderRecord) -> BoxFuture<'static, Result<T>>,
+    ) -> Result<T> {
+        self.while_held(Operation::Checkpoint, self.request(Operation::Checkpoint, attempt)).await
     }
 
     /// Keeps the application from overwriting `checkpoint`, if a recipe manages it.

@@ -46,6 +46,10 @@ impl LeaderRecord for Record {
         unreachable!("the checkpoint is covered by the conformance suite")
     }
 
+    fn check_durable(&self) -> BoxFuture<'static, Result<()>> {
+        unreachable!("the checkpoint is covered by the conformance suite")
+    }
+
     fn step_down_requested(&self) -> BoxFuture<'static, StepDown> {
         Box::pin(pending())
     }

@@ -146,8 +146,8 @@ pub struct SessionState {
     removals: watch::Sender<usize>,
     /// The number of leaderships whose end has not been recorded.
     leaderships: AtomicUsize,
-    /// The time of the latest loss of a leadership plus the safety margin, in nanoseconds on `clock`.
-    margin_ends: AtomicU64,
+    /// Until when the work of an ended leadership may still take effect, in nanoseconds on `clock`.
+    busy_until: AtomicU64,
     /// The runtime of the task that renews the session.
     runtime: Option<Handle>,
     process: Process,
@@ -169,7 +169,7 @@ impl SessionState {
             renewed: Notify::new(),
             removals: watch::Sender::new(0),
             leaderships: AtomicUsize::new(0),
-            margin_ends: AtomicU64::new(0),
+            busy_until: AtomicU64::new(0),
             runtime: Handle::try_current().ok(),
             process: Process::current(),
         })
@@ -297,30 +297,34 @@ impl SessionState {
         }
     }
 
-    /// Returns the rest of the safety margin: the time for which an action of a lost (not resigned)
-    /// leadership may still be in progress. Wait this long before sending a request that could remove the
-    /// leadership's record.
+    /// Returns the time for which work of an ended leadership may still take effect: the rest of the safety margin and
+    /// the linger. Wait this long before sending a request that could remove the leadership's record.
     #[must_use]
-    pub fn margin_left(&self) -> Duration {
+    pub fn handover_delay(&self) -> Duration {
         // A leadership that was lost with the session only records its loss when it is next used. Until then,
-        // assume the full margin.
+        // assume the full delay.
         if self.valid().is_err() && self.leaderships.load(Ordering::SeqCst) > 0 {
-            return self.timing.margin;
+            return self.timing.margin + self.timing.linger;
         }
-        Instant::from_nanos(self.margin_ends.load(Ordering::SeqCst))
+        Instant::from_nanos(self.busy_until.load(Ordering::SeqCst))
             .saturating_duration_since(self.clock.now())
+    }
+
+    /// Makes [`handover_delay`](Self::handover_delay) last until at least `until`.
+    pub(crate) fn delay_handover(&self, until: Instant) {
+        self.busy_until.fetch_max(until.as_nanos(), Ordering::SeqCst);
     }
 
     pub(crate) fn leadership_began(&self) {
         self.leaderships.fetch_add(1, Ordering::SeqCst);
     }
 
-    pub(crate) fn leadership_ended(&self, loss: Loss) {
+    pub(crate) fn leadership_ended(&self, loss: Loss, linger: Duration) {
         let is_resigned = loss == Loss::Resigned && self.valid().is_ok();
         if !is_resigned {
-            self.margin_ends.fetch_max((self.clock.now() + self.timing.margin).as_nanos(), Ordering::SeqCst);
+            self.delay_handover(self.clock.now() + self.timing.margin + linger);
         }
-        // Decrement last, so that `margin_left` always sees either the leadership or its margin.
+        // Decrement last, so that `handover_delay` always sees either the leadership or its delay.
         self.leaderships.fetch_sub(1, Ordering::SeqCst);
     }
 

@@ -18,12 +18,14 @@ use std::fs::{self, OpenOptions};
 use std::io::{self, Read, Write as _};
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{Mutex, OwnedMutexGuard};
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::timeout;
 
 use crate::error::{Error, ErrorExt, Result};
+use crate::session::options::DEFAULT_LOCK_LINGER;
 use crate::session::timing::Timing;
 use crate::util::log_throttle::should_log;
 use crate::util::query;
@@ -123,14 +125,15 @@ impl SessionFile {
 
     /// Stores `session`, unless the file already has it. See [`HandleStore::store`](crate::backend::HandleStore::store).
     pub(crate) async fn store(&self, session: String, timing: &Timing) {
-        self.access(timing, |file| file.write(session)).await;
+        let linger = timing.linger;
+        self.access(timing, move |file| file.write(session, linger)).await;
     }
 
     /// Like [`store`](Self::store), but writes in the background. Does nothing if an earlier write is in
     /// progress.
-    pub(crate) fn refresh(&self, session: String) {
+    pub(crate) fn refresh(&self, session: String, linger: Duration) {
         if let Ok(writing) = self.writing.clone().try_lock_owned() {
-            drop(self.begin(writing, |file| file.write(session)));
+            drop(self.begin(writing, move |file| file.write(session, linger)));
         }
     }
 
@@ -210,10 +213,11 @@ impl SessionFile {
 
     /// Atomically writes the file, unless it is up to date. Skips `fsync`, because the file is useless after
     /// a reboot.
-    fn write(&self, session: String) -> io::Result<()> {
+    fn write(&self, session: String, linger: Duration) -> io::Result<()> {
         let url = self.url.clone();
         let directory = self.directory.clone();
-        let contents = Contents { url, directory, session, writer: self.writer, owner: Owner::current()? };
+        let contents =
+            Contents { url, directory, session, linger, writer: self.writer, owner: Owner::current()? };
         let last = self.find_own(&contents.owner);
         if last.as_ref().is_some_and(|(_, found)| *found == contents) {
             return Ok(());
@@ -261,6 +265,8 @@ pub struct Contents {
     pub directory: PathBuf,
     /// The session's [handle](crate::backend::SessionService::handle), for a [`Revoker`](crate::backend::Revoker).
     pub session: String,
+    /// How long a supervisor waits before it ends the session: see [`Timing::linger`].
+    pub linger: Duration,
     /// A random number that identifies the coordinator. It stays the same across the coordinator's sessions.
     pub writer: u64,
     /// The process that holds the session.
@@ -306,6 +312,7 @@ impl Contents {
             ("directory", &self.directory.to_string_lossy()),
             ("session", &self.session),
             ("writer", &self.writer.to_string()),
+            ("linger_ms", &self.linger.as_millis().to_string()),
             ("boot", boot),
             ("pid_namespace", pid_namespace),
             ("process", &process.to_string()),
@@ -339,6 +346,8 @@ impl Contents {
             url: field("url")?,
             directory: field("directory")?.into(),
             session: field("session")?,
+            linger: field("linger_ms")
+                .map_or(Some(DEFAULT_LOCK_LINGER), |ms| ms.parse().ok().map(Duration::from_millis))?,
             writer: field("writer")?.parse().ok()?,
             owner,
         })

@@ -21,6 +21,7 @@ pub const DEFAULT_LOCK_LINGER: Duration = Duration::from_secs(1);
 /// | `margin=50ms` | [`margin`](Self::margin) | a hundredth of the TTL |
 /// | `lock_dir=off` | [`lock_dir`](Self::lock_dir) | `$ELECT_LOCK_DIR`, or `/dev/shm` |
 /// | `lock_linger=2s` | [`lock_linger`](Self::lock_linger) | 1 s |
+/// | `accept_data_loss=yes` | [`accept_data_loss`](Self::accept_data_loss) | no |
 /// | `session_file=/run/app/session` | [`file`](Self::file) | `$ELECT_SESSION_FILE`, or none |
 ///
 /// Durations need a unit: `500ms`, `5s`, `1m`.
@@ -33,7 +34,8 @@ pub struct SessionOptions {
     /// [`Unavailable`](crate::ErrorKind::Unavailable) or [`Timeout`](crate::ErrorKind::Timeout): 1 ms to 1 h. Waiting in an
     /// election's queue, or behind other requests of this process, does not count.
     pub timeout: Duration,
-    /// How much slower this process's clock may run than the others, as a fraction: see [`Timing::drift`].
+    /// How far the rates of two hosts' clocks may differ, as a fraction: see [`Timing::drift`]. Deadlines allow for at
+    /// least 0.09, because of [slewing](Timing::slew).
     pub drift: f64,
     /// A safety margin that is subtracted from every deadline, in addition to the drift: see
     /// [`Timing::margin`].
@@ -52,14 +54,25 @@ pub struct SessionOptions {
     /// without that descriptor: for example, a child that closes inherited descriptors, as `ssh` does, or a sidecar that
     /// trusts your deadline.
     pub lock_dir: Option<PathBuf>,
-    /// If this process crashes, the next process on the same host ends its sessions. That successor first
-    /// waits for the [margin](Self::margin) plus `lock_linger`. Set this to the longest time for which a
-    /// request that no fence protects can remain in flight after the crash. The default of 1 s covers
-    /// ordinary requests, but only a fence or an idempotency key is a guarantee.
+    /// How long the next leader waits if this process's work may have been cut off, so that requests in flight can
+    /// complete. Set this to the longest time that a request can take which no fence protects. The default of 1 s
+    /// covers ordinary requests, but only a fence or an idempotency key is a guarantee.
     ///
-    /// The session still expires after its TTL, whatever this setting is. So if such a request can be in
-    /// flight for nearly a TTL, raise the TTL and the margin instead.
+    /// The wait applies whenever a leadership is ended before its session would expire: by a restarted process or
+    /// `elect` after a crash, by a watchdog, by [`close`](crate::Coordinator::close), by dropping a
+    /// [`Leadership`](crate::Leadership) or a running worker, and after a worker's work has failed or panicked. There
+    /// is no wait after [`resign`](crate::Leadership::resign), or after work that has returned without a failure.
+    ///
+    /// The wait is at most one TTL, and a session that is not renewed still expires after its TTL. So if a request
+    /// can be in flight for nearly a TTL, raise the TTL and the [margin](Self::margin) instead.
     pub lock_linger: Duration,
+    /// Whether to use a service that can lose acknowledged writes in ordinary operation. By default:
+    ///
+    /// - Paxos, and a Redis server that is not known to be durable, refuse to load or save the application's
+    ///   [checkpoints](crate::Checkpoint) and cursors, because a loss repeats all work since the first unit.
+    /// - Clusters of etcd and ZooKeeper are refused if their version is known to lose writes, because that can
+    ///   cause two leaders.
+    pub accept_data_loss: bool,
     /// The file to which the session is written, so that a supervisor can end it when this process has died:
     /// see [`session_file`](crate::session_file).
     pub file: Option<SessionFile>,
@@ -110,10 +123,10 @@ pub trait SessionOptionsExt: Sized {
     #[must_use]
     fn new(ttl: Duration, timeout: Duration) -> Self;
 
-    /// Applies the drift and the margin to the timing that a backend has chosen for the granted TTL, usually
-    /// [`TimingExt::for_ttl`].
+    /// Applies these options and the allowance for slewing to the timing that a backend has chosen for the granted TTL,
+    /// usually [`TimingExt::for_ttl`]. For `proof_lag`, see [`TimingExt::min_validity`].
     #[must_use]
-    fn adjust(&self, timing: Timing) -> Timing;
+    fn adjust(&self, timing: Timing, proof_lag: u32) -> Timing;
 
     /// Checks the TTL, the timeout and the lock directory. [`TimingExt::validate`] checks the rest.
     ///
@@ -131,6 +144,7 @@ impl SessionOptionsExt for SessionOptions {
             margin: None,
             lock_dir: None,
             lock_linger: DEFAULT_LOCK_LINGER,
+            accept_data_loss: false,
             file: None,
             url: SourceUrl::default(),
         };
@@ -139,8 +153,9 @@ impl SessionOptionsExt for SessionOptions {
         options
     }
 
-    fn adjust(&self, timing: Timing) -> Timing {
-        Timing { margin: self.margin.unwrap_or(timing.margin), ..timing.with_drift(self.drift) }
+    fn adjust(&self, timing: Timing, proof_lag: u32) -> Timing {
+        let (margin, linger) = (self.margin.unwrap_or(timing.margin), self.lock_linger.min(timing.ttl));
+        Timing { margin, linger, ..timing.with_drift(self.drift) }.with_slew(proof_lag)
     }
 
     fn validate(&self) -> Result<()> {

@@ -4,13 +4,16 @@ use std::time::Duration;
 
 use crate::error::{Error, ErrorExt, Result};
 
+/// chrony's default `maxslewrate` of one twelfth, plus room for the error of the oscillator.
+const MAX_SLEW: f64 = 0.09;
+
 /// The TTL of a session, its renewal schedule, and the safety allowances subtracted from the TTL.
 ///
 /// A renewal is *proven* once the service has confirmed it in a way that a stale or partitioned server could not.
 ///
 /// A leadership's deadline is the instant just before its last *proven* renewal was sent, plus the
-/// [`validity`](Self::validity): `ttl` × (1 − `drift`) − `margin`. This is a lease as in Gray and Cheriton, "Leases"
-/// (SOSP 1989), except that it assumes a bound on how far the clocks' rates differ, not on their offset.
+/// [`validity`](Self::validity): `ttl` × (1 − max(`drift`, `slew`)) − `margin`. This is a lease as in Gray and Cheriton,
+/// "Leases" (SOSP 1989), except that it assumes a bound on how far the clocks' rates differ, not on their offset.
 #[derive(Debug, Clone, Copy, PartialEq)]
 #[non_exhaustive]
 pub struct Timing {
@@ -20,13 +23,18 @@ pub struct Timing {
     pub renew_every: Duration,
     /// How long one renewal attempt may take before it is retried.
     pub attempt_timeout: Duration,
-    /// The fraction by which the local clock may run slower than the service's: 0.01 is one percent. ntpd slews a clock
-    /// by at most 0.0005, so 0.01 leaves room for bad oscillators. chrony slews by up to 0.083, unless its
-    /// `maxslewrate` is lower.
+    /// The fraction by which the rates of two hosts' clocks may differ: 0.01 is one percent, which leaves room for bad
+    /// oscillators.
     pub drift: f64,
+    /// The fraction by which a time daemon may slow down the clock of the deadline. This is 0.09, because chrony slews
+    /// by up to a twelfth, and zero on the in-memory backend.
+    pub slew: f64,
     /// The time allowed between a successful check and the end of the action that it guards. Subtracted from the TTL.
-    /// The library also waits this long before it removes the record of a leadership that was not resigned or dropped.
+    /// The library also waits this long, plus the linger, before it removes the record of a leadership that was lost.
     pub margin: Duration,
+    /// How long the next leader must wait after work that may have been cut off:
+    /// [`lock_linger`](crate::SessionOptions::lock_linger), but at most the TTL. Zero on the in-memory backend.
+    pub linger: Duration,
 }
 
 impl Timing {
@@ -36,10 +44,11 @@ impl Timing {
     pub const MAX_TTL: Duration = Duration::from_hours(24);
 
     /// Returns how long a leadership stays valid, counted from when the last *proven* renewal was sent.
-    /// Returns zero if drift and margin use up the TTL.
+    /// Returns zero if the allowances use up the TTL.
     #[must_use]
     pub fn validity(&self) -> Duration {
-        let trusted = if self.drift.is_nan() { 0.0 } else { (1.0 - self.drift).clamp(0.0, 1.0) };
+        let trusted =
+            if self.drift.is_nan() { 0.0 } else { (1.0 - self.drift.max(self.slew)).clamp(0.0, 1.0) };
         // `validate` rejects longer TTLs; the cap keeps the multiplication from overflowing.
         self.ttl.min(Self::MAX_TTL).mul_f64(trusted).saturating_sub(self.margin)
     }
@@ -48,7 +57,8 @@ impl Timing {
 /// Methods with which a backend chooses and validates its [`Timing`].
 pub trait TimingExt: Sized {
     /// Returns the default timing for a TTL: renewal every TTL/3, an attempt timeout of TTL/4, and one percent each for
-    /// drift and margin.
+    /// drift and margin. There is no allowance for slewing and no linger, which
+    /// [`adjust`](super::options::SessionOptionsExt::adjust) adds.
     #[must_use]
     fn for_ttl(ttl: Duration) -> Self;
 
@@ -57,6 +67,11 @@ pub trait TimingExt: Sized {
     /// A drift that is out of range is stored unchanged, and rejected by [`validate`](Self::validate).
     #[must_use]
     fn with_drift(self, drift: f64) -> Self;
+
+    /// Adds the allowance for slewing. If the timing was valid, shortens the attempt timeout as far as necessary to keep
+    /// it valid. For `proof_lag`, see [`min_validity`](Self::min_validity).
+    #[must_use]
+    fn with_slew(self, proof_lag: u32) -> Self;
 
     /// Returns the minimum [`validity`](Timing::validity) that lets a session survive one failed renewal attempt.
     ///
@@ -75,7 +90,17 @@ pub trait TimingExt: Sized {
 
 impl TimingExt for Timing {
     fn for_ttl(ttl: Duration) -> Self {
-        Self { ttl, renew_every: ttl / 3, attempt_timeout: ttl / 4, drift: 0.01, margin: ttl / 100 }
+        let (renew_every, attempt_timeout, margin) = (ttl / 3, ttl / 4, ttl / 100);
+        Self { ttl, renew_every, attempt_timeout, drift: 0.01, slew: 0.0, margin, linger: Duration::ZERO }
+    }
+
+    fn with_slew(self, proof_lag: u32) -> Self {
+        let (mut slewed, needed) = (Self { slew: MAX_SLEW, ..self }, self.min_validity(proof_lag));
+        if needed <= self.validity() {
+            let missing = needed.saturating_sub(slewed.validity());
+            slewed.attempt_timeout = self.attempt_timeout.saturating_sub(missing - missing / 2);
+        }
+        slewed
     }
 
     fn with_drift(self, drift: f64) -> Self {
@@ -94,7 +119,7 @@ impl TimingExt for Timing {
     }
 
     fn validate(&self, proof_lag: u32) -> Result<()> {
-        let Self { ttl, renew_every, attempt_timeout, drift, margin } = *self;
+        let Self { ttl, renew_every, attempt_timeout, drift, slew, margin, .. } = *self;
         if ttl < Self::MIN_TTL || ttl > Self::MAX_TTL {
             return Err(Error::invalid_config(format!(
                 "ttl is {ttl:?}: it must be between {:?} and {:?}",
@@ -118,8 +143,9 @@ impl TimingExt for Timing {
         if found < needed {
             return Err(Error::invalid_config(format!(
                 "with these timings, one failed renewal would end the leadership: a renewal is valid for ttl {ttl:?} × \
-                 (1 − drift {drift}) − margin {margin:?} = {found:?}, but {} × renew_every {renew_every:?} + 2 × attempt_timeout \
+                 (1 − drift {}) − margin {margin:?} = {found:?}, but {} × renew_every {renew_every:?} + 2 × attempt_timeout \
                  {attempt_timeout:?} = {needed:?} is needed: raise the ttl, or lower the other settings",
+                drift.max(slew),
                 proof_lag.saturating_add(1)
             )));
         }

@@ -101,6 +101,9 @@ impl WorkerBuilder {
     /// delay grows to 30 s. Errors and lost leaderships are logged. The work must meet the requirements
     /// listed for [`lead`](crate::ElectorExt::lead).
     ///
+    /// After an error other than [`Loss::Stopped`](crate::Loss::Stopped), a request of the work may still be in
+    /// flight, so the next leader starts only after the [linger](crate::SessionOptions::lock_linger).
+    ///
     /// # Stopping the work
     /// At a shutdown, or when the leader is [asked to step down](LeadershipHandle::step_down_requested), the
     /// worker tells the work to stop: [`check`](LeadershipHandle::check) fails and

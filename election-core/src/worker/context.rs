@@ -126,6 +126,7 @@ impl WorkerContext {
             Some((&self.status, &self.registration)),
             leadership,
             work,
+            Option::is_some,
         )
         .await
         {
@@ -195,8 +196,10 @@ impl WorkerContext {
                     never = unconstrained(stop) => never,
                 }
             };
-            let exit =
-                work_and_resign(elector, Some((&self.status, &self.registration)), leadership, work).await;
+            let has_failed =
+                |returned: &Result<(), Failure>| returned.as_ref().is_err_and(Failure::may_have_cut_off);
+            let worker = Some((&self.status, &self.registration));
+            let exit = work_and_resign(elector, worker, leadership, work, has_failed).await;
             let was_shutting_down = shutdown.peek().is_some();
             // Check again why the work may have returned. If the work itself waits for the same signal or
             // step-down request, it can return before the worker has told it to stop.

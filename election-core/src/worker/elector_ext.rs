@@ -52,19 +52,20 @@ pub trait ElectorExt: Elector {
     /// ```
     ///
     /// # Errors
-    /// - [`SessionLost`](crate::ErrorKind::SessionLost) if the leadership was lost before the work returned.
-    /// - [`Closed`](crate::ErrorKind::Closed) if the coordinator was closed before the work returned.
+    /// - [`SessionLost`](crate::ErrorKind::SessionLost) if the leadership was lost before the work had returned and
+    ///   all its guards were dropped.
+    /// - [`Closed`](crate::ErrorKind::Closed) if the coordinator was closed before then.
     /// - The non-retryable errors of [`campaign`](Elector::campaign).
     ///
     /// An unconfirmed resignation is only logged, because the work has completed.
     ///
     /// # Panics
-    /// If the work panics, `lead` waits until every [`LeadershipGuard`] is dropped, resigns, and then resumes
-    /// the panic.
+    /// If the work panics, `lead` waits until every [`LeadershipGuard`] is dropped, resigns after the
+    /// [linger](crate::SessionOptions::lock_linger), and then resumes the panic.
     ///
     /// # Cancel safety
     /// Dropping the future drops the work, and checks fail from then on. The leadership is resigned in the background,
-    /// once every [`LeadershipGuard`] is dropped.
+    /// once every [`LeadershipGuard`] is dropped and the linger has passed.
     fn lead<W, F, T>(
         self: &Arc<Self>,
         candidate: Candidate,
@@ -80,7 +81,7 @@ pub trait ElectorExt: Elector {
         let work = |leadership| Box::pin(work(leadership));
         async move {
             let leadership = campaign_until_elected(&*elector, candidate).await?;
-            match work_and_resign(&*elector, None, leadership, work).await {
+            match work_and_resign(&*elector, None, leadership, work, |_| false).await {
                 Exit::Returned(returned) => Ok(returned),
                 Exit::Lost(loss) => Err(loss),
                 Exit::Panicked(panic) => resume_unwind(panic),

@@ -57,6 +57,13 @@ impl Failure {
         text.contains(STOPPED) || text.contains(&Loss::Closed.to_string())
     }
 
+    /// Returns whether a request of the work may still be in flight, as after a timeout. That is not the case if the
+    /// work merely propagated a request to stop, or never started.
+    #[must_use]
+    pub fn may_have_cut_off(&self) -> bool {
+        !self.is_stop() && !self.is_declined()
+    }
+
     pub(crate) fn is_declined(&self) -> bool {
         self.0.is::<Declined>()
     }

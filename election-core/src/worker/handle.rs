@@ -63,8 +63,8 @@ const CAMPAIGN_LAG: Duration = Duration::from_secs(1);
 ///
 /// # Dropping a worker
 /// Call [`shutdown`](Self::shutdown) before `main` returns. If you drop the worker instead, it drops the work
-/// at its current `await`, resigns in the background, and logs a warning. If the process exits before the
-/// resignation completes, the next leader has to wait for one TTL.
+/// at its current `await`, resigns in the background after the [linger](crate::Timing::linger), and logs a warning. If
+/// the process exits before the resignation completes, the next leader has to wait for one TTL.
 #[must_use = "dropping a worker stops it: keep it, and await its `shutdown` before the process exits"]
 pub struct Worker {
     elector: Arc<dyn Elector>,

@@ -17,6 +17,7 @@ use crate::candidate::Candidate;
 use crate::clock::rounded;
 use crate::elector::Elector;
 use crate::error::{Error, ErrorExt, ErrorKind, Result};
+use crate::leadership::ext::LeadershipExt;
 use crate::leadership::{Leadership, LeadershipHandle};
 use crate::session::deadline::Loss;
 use crate::util::backoff::Backoff;
@@ -29,7 +30,7 @@ const LATE: Duration = Duration::from_millis(300);
 pub(crate) enum Exit<T> {
     Returned(T),
     Panicked(Box<dyn Any + Send>),
-    /// The leadership has ended, and the work was dropped.
+    /// The leadership ended before the work and its guards had finished.
     Lost(Error),
 }
 
@@ -58,11 +59,14 @@ pub(super) async fn campaign_until_elected<E: Elector + ?Sized>(
 
 /// Runs the work under a leadership, then resigns. To end the work early, call `stop` on a handle of the
 /// leadership.
+///
+/// If the work panics, or `has_failed` holds for its output, the next leader waits for the linger.
 pub(crate) async fn work_and_resign<L, W, F, T>(
     elector: &L,
     worker: Option<(&LeaderStatus, &Arc<Registration>)>,
     leadership: Leadership,
     work: W,
+    has_failed: fn(&T) -> bool,
 ) -> Exit<T>
 where
     L: Elector + ?Sized,
@@ -73,6 +77,7 @@ where
     let handle = leadership.handle();
     let election = handle.election();
     let token = handle.token();
+    handle.set_has_work(true);
     // Log under a watchdog, because logging blocks if the stderr pipe has filled up during the campaign.
     handle.under_watchdog(
         || tracing::info!(%election, %token, candidate = %leadership.candidate().id(), "elected"),
@@ -107,6 +112,18 @@ where
         () = published.released() => {}
         never = stop_timeout.for_guards(&published) => never,
     }
+    let exit = match (done, claim.check()) {
+        (Err(panic), _) => Exit::Panicked(panic),
+        (Ok(Err(loss)), _) => Exit::Lost(loss),
+        // The work, or a task that holds a guard, may have ended early because of the loss.
+        (Ok(Ok(returned)), Err(loss)) if !has_failed(&returned) => {
+            Exit::Lost(Error::from(loss).with_election(election))
+        }
+        (Ok(Ok(returned)), _) => Exit::Returned(returned),
+    };
+    if !matches!(&exit, Exit::Returned(returned) if !has_failed(returned)) {
+        handle.delay_handover(handle.timing().linger);
+    }
     match elector.resign(published.into_leadership()).await {
         Ok(()) => tracing::info!(%election, %token, "resigned"),
         Err(error) if error.kind() == ErrorKind::NotLeader => {
@@ -119,11 +136,7 @@ where
             tracing::warn!(%election, %token, %error, "resignation not confirmed: the next leader may wait for a TTL")
         }
     }
-    match done {
-        Ok(Ok(returned)) => Exit::Returned(returned),
-        Ok(Err(loss)) => Exit::Lost(loss),
-        Err(panic) => Exit::Panicked(panic),
-    }
+    exit
 }
 
 /// Awaits `future`, which must wake at the leadership's deadline. Logs a warning if a single poll blocks the

@@ -36,6 +36,9 @@ pub trait GroupConfig: Send + Sync + 'static {
     /// The backend's name in errors and logs.
     const BACKEND: &'static str;
 
+    /// See [`CandidateRecord::volatility`](election_core::backend::CandidateRecord::volatility).
+    const VOLATILITY: Option<&'static str> = None;
+
     /// Returns the settings that all embedded backends share.
     fn group(&self) -> Group<'_>;
 
@@ -152,7 +155,7 @@ impl<C: GroupConfig> Backend for Embedded<C> {
         });
         Ok(Self {
             config,
-            campaigns: Arc::new(Campaigns::new(client.group.clone())),
+            campaigns: Arc::new(Campaigns::new(client.group.clone(), C::VOLATILITY)),
             client,
             following: AbortOnDropHandle::new(following),
             session: Mutex::default(),

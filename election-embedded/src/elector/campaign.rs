@@ -37,12 +37,14 @@ pub(super) struct Campaigns {
     /// a campaign that is cancelled while it waits sends no request at all.
     joins: RequestLimiter,
     logged_waiters: Semaphore,
+    volatility: Option<&'static str>,
 }
 
 impl Campaigns {
-    pub(super) fn new(group: Arc<ClusterClient>) -> Self {
+    pub(super) fn new(group: Arc<ClusterClient>, volatility: Option<&'static str>) -> Self {
         Self {
             group,
+            volatility,
             joins: RequestLimiter::new(QUOTA_WRITES),
             logged_waiters: Semaphore::new(LOGGED_WAITERS),
         }
@@ -238,6 +240,10 @@ impl CandidateRecord for Record {
     async fn load_checkpoint(&self) -> Result<Checkpoint> {
         let drift = self.session.timing.drift;
         checkpoint::read(&self.campaigns.group, &self.election, self.session.timeout, drift).await
+    }
+
+    async fn volatility(&self) -> Result<Option<&'static str>> {
+        Ok(self.campaigns.volatility)
     }
 
     /// Saves the checkpoint. The token is not sent, because the state machine reads it from the record.

@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use tokio::time::timeout;
 
 use crate::state_machine::{Replica, SessionId, Term};
@@ -33,7 +33,7 @@ where
         while replica.has_leftovers() && propose(Vec::new()).await {}
         let pause = match next_deadline {
             _ if !pending.is_empty() => Duration::from_millis(5),
-            Some(deadline) => deadline.saturating_duration_since(Instant::now()),
+            Some(deadline) => deadline.saturating_duration_since(RawInstant::now()),
             None => Duration::from_hours(1),
         };
         timeout(pause, replica.deadlines_changed()).await.ok();

@@ -15,7 +15,7 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use futures::FutureExt;
 use futures::future::{BoxFuture, Shared};
 use tokio::sync::{mpsc, oneshot};
@@ -37,7 +37,7 @@ struct Pending {
     /// The session to renew; `None` for a read.
     session: Option<SessionId>,
     /// When the request arrived. This is always before the start of the round that confirms it.
-    arrival: Instant,
+    arrival: RawInstant,
     answer: oneshot::Sender<Result<Confirmation, Failure>>,
 }
 
@@ -79,7 +79,7 @@ impl ReadIndex {
 
     async fn enqueue(&self, session: Option<SessionId>) -> Result<Confirmation, Failure> {
         let (answer, confirmed) = oneshot::channel();
-        let pending = Pending { session, arrival: Instant::now(), answer };
+        let pending = Pending { session, arrival: RawInstant::now(), answer };
         let stopped = || Failure::Stopped { why: "the node is shutting down".into() };
         self.0.send(pending).await.map_err(|_| stopped())?;
         confirmed.await.map_err(|_| stopped())?
@@ -120,9 +120,9 @@ async fn confirm(
     batch: &[Pending],
 ) -> Result<(Vec<bool>, Shared<BoxFuture<'static, Result<(), Failure>>>), Failure> {
     let leadership = replica.serving().ok_or_else(|| Failure::NotLeader { leader: engine.leader() })?;
-    let started = Instant::now();
+    let started = RawInstant::now();
     let index = engine.confirm().await?;
-    let took = Instant::now().saturating_duration_since(started);
+    let took = RawInstant::now().saturating_duration_since(started);
     metrics::record_batch(metrics::QUORUM_ROUND, took, metrics::QUORUM_BATCH, batch.len());
     // `renew` checks, under the replica's lock, that this member has been group leader without a break since before the
     // round. It also refuses each session that was marked as expiring during the round.

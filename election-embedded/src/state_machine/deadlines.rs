@@ -1,4 +1,4 @@
-//! Session deadlines. They exist only in the group leader's memory, on the boot clock.
+//! Session deadlines. They exist only in the group leader's memory, on a clock that is never slewed.
 //!
 //! Each group leader builds the deadlines from scratch (see [`Deadlines::new`]), and discards them when it
 //! steps down. The deadlines share the state machine's lock, so a session is either marked as expiring or
@@ -7,14 +7,14 @@
 use std::collections::{BTreeSet, HashMap};
 use std::time::Duration;
 
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 
 use super::command::SessionId;
 
 #[derive(Debug)]
 struct Deadline {
     ttl: Duration,
-    expires: Instant,
+    expires: RawInstant,
     /// Whether the session's expiry has been, or is being, proposed. Renewals are refused from then on. The
     /// expiry may commit even if the proposal seems to fail, so an accepted renewal would falsely tell the
     /// client that its session lives for another TTL.
@@ -26,14 +26,14 @@ struct Deadline {
 pub(super) struct Deadlines {
     sessions: HashMap<SessionId, Deadline>,
     /// The sessions that are not expiring, ordered by deadline.
-    order: BTreeSet<(Instant, SessionId)>,
+    order: BTreeSet<(RawInstant, SessionId)>,
 }
 
 impl Deadlines {
     /// Gives each session a full TTL from `now`, which must be after this group leader has committed its
     /// first entry. Every renewal by an earlier group leader was confirmed before that commit, so no session
     /// ends earlier than its client was promised.
-    pub(super) fn new(sessions: impl Iterator<Item = (SessionId, u64)>, now: Instant) -> Self {
+    pub(super) fn new(sessions: impl Iterator<Item = (SessionId, u64)>, now: RawInstant) -> Self {
         let mut deadlines = Self::default();
         for (session, ttl_ms) in sessions {
             deadlines.open(session, ttl_ms, now);
@@ -41,7 +41,7 @@ impl Deadlines {
         deadlines
     }
 
-    pub(super) fn open(&mut self, session: SessionId, ttl_ms: u64, now: Instant) {
+    pub(super) fn open(&mut self, session: SessionId, ttl_ms: u64, now: RawInstant) {
         let ttl = Duration::from_millis(ttl_ms);
         let expires = now + ttl;
         self.sessions.insert(session, Deadline { ttl, expires, expiring: false });
@@ -56,7 +56,7 @@ impl Deadlines {
 
     /// Extends the session's deadline to `arrival` + TTL. Returns false if the session is unknown or
     /// expiring.
-    pub(super) fn renew(&mut self, session: SessionId, arrival: Instant) -> bool {
+    pub(super) fn renew(&mut self, session: SessionId, arrival: RawInstant) -> bool {
         let Some(deadline) = self.sessions.get_mut(&session) else { return false };
         if deadline.expiring {
             return false;
@@ -71,7 +71,7 @@ impl Deadlines {
     }
 
     /// Marks overdue sessions as expiring, and returns them.
-    pub(super) fn mark_due(&mut self, now: Instant) -> Vec<SessionId> {
+    pub(super) fn mark_due(&mut self, now: RawInstant) -> Vec<SessionId> {
         let mut due = Vec::new();
         while let Some((expires, session)) = self.order.first().copied() {
             if expires > now {
@@ -87,7 +87,7 @@ impl Deadlines {
     }
 
     /// Returns the earliest deadline.
-    pub(super) fn next(&self) -> Option<Instant> {
+    pub(super) fn next(&self) -> Option<RawInstant> {
         self.order.first().map(|(expires, _)| *expires)
     }
 
@@ -101,7 +101,7 @@ impl Deadlines {
 mod tests {
     use super::*;
 
-    const START: Instant = Instant::from_nanos(1_000_000_000);
+    const START: RawInstant = RawInstant::from_nanos(1_000_000_000);
     const MS: Duration = Duration::from_millis(1);
 
     #[test]

@@ -4,7 +4,7 @@ use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::Duration;
 
-use election_core::clock::Instant;
+use election_core::clock::RawInstant;
 use futures::{Stream, StreamExt, stream};
 use tokio::sync::{Notify, mpsc, watch};
 
@@ -26,7 +26,7 @@ pub(super) struct Inner {
     index: u64,
     /// When this member last raised the epoch or installed a snapshot. A snapshot counts because it may come
     /// from another epoch or, on Paxos, from a newly bootstrapped group.
-    epoch_seen: Option<Instant>,
+    epoch_seen: Option<RawInstant>,
     /// Present while this member serves as group leader.
     leading: Option<Leading>,
     effects: Vec<Effect>,
@@ -82,7 +82,7 @@ impl Replica {
         let epoch = inner.state.epoch();
         let outcome = inner.state.apply(index, command, &mut inner.effects);
         if inner.state.epoch() != epoch {
-            inner.epoch_seen = Some(Instant::now());
+            inner.epoch_seen = Some(RawInstant::now());
         }
         inner.index = index;
         if let Some(leading) = &mut inner.leading {
@@ -90,7 +90,7 @@ impl Replica {
             for effect in &inner.effects {
                 match effect {
                     Effect::SessionOpened { session, ttl_ms } => {
-                        leading.deadlines.open(*session, *ttl_ms, Instant::now());
+                        leading.deadlines.open(*session, *ttl_ms, RawInstant::now());
                         self.changed.notify_one();
                     }
                     Effect::SessionGone { session } => leading.deadlines.close(*session),
@@ -133,7 +133,7 @@ impl Replica {
             let mut inner = self.lock();
             (inner.state, inner.index, inner.leading) = (state, index, None);
             inner.watchers.clear();
-            inner.epoch_seen = Some(Instant::now());
+            inner.epoch_seen = Some(RawInstant::now());
         }
         self.set_members(index, members);
     }
@@ -155,7 +155,7 @@ impl Replica {
         let mut guard = self.lock();
         let inner = &mut *guard;
         inner.watchers.clear();
-        let deadlines = Deadlines::new(inner.state.sessions(), Instant::now());
+        let deadlines = Deadlines::new(inner.state.sessions(), RawInstant::now());
         inner.leading = Some(Leading { term, deadlines, log: EventLog::default() });
         term
     }
@@ -180,21 +180,21 @@ impl Replica {
     pub fn renew(
         &self,
         term: Term,
-        arrivals: impl Iterator<Item = (Option<SessionId>, Instant)>,
+        arrivals: impl Iterator<Item = (Option<SessionId>, RawInstant)>,
     ) -> Option<Vec<bool>> {
         let mut inner = self.lock();
         let leading = inner.leading(term)?;
-        let renew = |(session, arrival): (Option<SessionId>, Instant)| {
+        let renew = |(session, arrival): (Option<SessionId>, RawInstant)| {
             session.is_none_or(|session| leading.deadlines.renew(session, arrival))
         };
         Some(arrivals.map(renew).collect())
     }
 
     /// Marks overdue sessions as expiring. Returns them, and the next deadline.
-    pub fn mark_due(&self, term: Term) -> (Vec<SessionId>, Option<Instant>) {
+    pub fn mark_due(&self, term: Term) -> (Vec<SessionId>, Option<RawInstant>) {
         let mut inner = self.lock();
         let Some(leading) = inner.leading(term) else { return (Vec::new(), None) };
-        (leading.deadlines.mark_due(Instant::now()), leading.deadlines.next())
+        (leading.deadlines.mark_due(RawInstant::now()), leading.deadlines.next())
     }
 
     /// Waits until the earliest deadline may have changed.
@@ -297,7 +297,9 @@ impl Replica {
     /// If an earlier group was lost, all its leaderships ended at least this long ago. Paxos waits for them
     /// to end before it bootstraps again. On Raft, the operator must wait before recreating the group.
     pub(crate) fn epoch_age(&self) -> Duration {
-        self.lock().epoch_seen.map_or(Duration::ZERO, |seen| Instant::now().saturating_duration_since(seen))
+        self.lock()
+            .epoch_seen
+            .map_or(Duration::ZERO, |seen| RawInstant::now().saturating_duration_since(seen))
     }
 
     /// Returns an election's state in this replica. The state may be stale unless a quorum has just confirmed

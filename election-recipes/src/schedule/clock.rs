@@ -46,6 +46,10 @@ impl WallClock {
         Self { origin: Some((start, Instant::now())), steps: Arc::default() }
     }
 
+    pub(super) fn is_system(&self) -> bool {
+        self.origin.is_none()
+    }
+
     /// Returns the current time.
     #[must_use]
     #[expect(clippy::disallowed_methods, reason = "a schedule names instants of the wall clock")]

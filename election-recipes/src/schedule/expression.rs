@@ -12,6 +12,7 @@ use election_core::recipe::{ErrorExt, duration};
 use election_core::{Error, Result};
 use jiff::tz::TimeZone;
 
+use super::clock::WallClock;
 use super::tick::Tick;
 
 /// This limit ensures that the schedule, the rest of the state and the longest cursor fit into a checkpoint.
@@ -55,6 +56,8 @@ const RANGES: &str = "each range must be ascending and within its field's limits
 pub struct Schedule {
     text: String,
     rule: Rule,
+    /// Whether the schedule is in UTC only because it names no time zone.
+    lacks_zone: bool,
 }
 
 #[derive(Clone)]
@@ -104,7 +107,7 @@ impl Schedule {
             "UTC" => expression,
             name => format!("CRON_TZ={name} {expression}"),
         };
-        let schedule = Self { text, rule: Rule::Cron(Arc::new(cron), zone) };
+        let schedule = Self { text, rule: Rule::Cron(Arc::new(cron), zone), lacks_zone: false };
         // An expression has no year field, so if it has fired once since 1970, it will fire again.
         match schedule.after(Tick::EPOCH) {
             Some(_) => Ok(schedule),
@@ -127,7 +130,11 @@ impl Schedule {
                 "the period is {shown}: choose a whole number of seconds, from one second to ten years"
             )));
         }
-        Ok(Self { text: format!("@every {shown}"), rule: Rule::Period { seconds: period.as_secs() } })
+        Ok(Self {
+            text: format!("@every {shown}"),
+            rule: Rule::Period { seconds: period.as_secs() },
+            lacks_zone: false,
+        })
     }
 
     /// Returns the first tick after `time`, or `None` at the end of the supported dates, thousands of years from now.
@@ -145,6 +152,20 @@ impl Schedule {
             }
             _ => tick.to_string(),
         }
+    }
+
+    /// Returns whether the schedule names no time zone, and would have other ticks in the host's zone than in UTC.
+    ///
+    /// The host's `cron` would then start a program at times that are not ticks of this schedule, so
+    /// [`run_once`](super::Job::run_once) refuses it.
+    #[must_use]
+    pub fn needs_time_zone(&self) -> bool {
+        // 500 such steps cover a year, and drift through the hours and minutes.
+        const STEP: u64 = (17 * 60 + 41) * 60;
+        let (Rule::Cron(cron, _), true) = (&self.rule, self.lacks_zone) else { return false };
+        let local = Self { rule: Rule::Cron(cron.clone(), TimeZone::system()), ..self.clone() };
+        let now = Tick::floor(WallClock::system().now());
+        (0..500).map(|step| now.plus(step * STEP)).any(|time| self.after(time) != local.after(time))
     }
 
     pub(super) fn after(&self, time: Tick) -> Option<Tick> {
@@ -386,7 +407,7 @@ impl FromStr for Schedule {
         let zoned = text.strip_prefix("CRON_TZ=").or_else(|| text.strip_prefix("TZ="));
         match zoned.and_then(|rest| rest.split_once(char::is_whitespace)) {
             Some((time_zone, expression)) => Self::cron(expression, time_zone),
-            None => Self::cron(text, "UTC"),
+            None => Ok(Self { lacks_zone: true, ..Self::cron(text, "UTC")? }),
         }
     }
 }

@@ -3,6 +3,7 @@
 use std::fmt;
 use std::time::Duration;
 
+use election_core::recipe::LeadershipExt;
 use election_core::{Backoff, Candidate, Coordinator, ElectorExt, Error, LeadershipHandle, Result};
 use tokio::time::sleep;
 
@@ -136,14 +137,14 @@ pub async fn rewind(
         return Ok(None);
     }
     let repair = |leadership: LeadershipHandle| async move {
-        let checkpoint = leadership.load_checkpoint().await?;
+        let checkpoint = leadership.load_managed_checkpoint().await?;
         let Some(mut state) = State::read(&checkpoint)? else { return Ok(None) };
         let Some(from) = state.tick_in_future(clock.now()) else { return Ok(None) };
         let to = Tick::floor(clock.now());
         state.rewind(to);
         state.rewinds = Some(state.rewinds.unwrap_or(0).saturating_add(1));
         state.doubt_if_stale(&checkpoint, to);
-        Store::create(leadership, state).await?;
+        Store::create(leadership, state, Ok(())).await?;
         Ok(Some(Rewound { from, to }))
     };
     let explain = async {

@@ -8,6 +8,7 @@ use std::time::Duration;
 use bytes::Bytes;
 use election_core::recipe::LeadershipExt;
 use election_core::{Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation, Result, StopReason};
+use tokio::sync::SetOnce;
 use tokio::time::{Instant, sleep_until};
 
 use super::job::Job;
@@ -48,8 +49,11 @@ struct Attempt {
     /// attempt's work saw a request to stop.
     leadership: LeadershipHandle,
     started: LastTick,
+    time: String,
     key: String,
     keeps_cursor: bool,
+    /// Set when the work asks for the cursor although the service can lose it.
+    cursor_refusal: SetOnce<Error>,
     began: Instant,
     /// The summary of this run that was saved when the attempt started.
     summary: Option<LastRun>,
@@ -78,15 +82,17 @@ pub(super) enum Ending {
 }
 
 impl Run {
-    pub(super) fn new(store: Arc<Store>, started: LastTick, key: String, job: &Job) -> Self {
+    pub(super) fn new(store: Arc<Store>, started: LastTick, time: String, key: String, job: &Job) -> Self {
         let times_out = Instant::now().checked_add(job.timeout);
         Self(Arc::new(Attempt {
             leadership: store.leadership.child(),
             summary: store.state().last_run,
             store,
             started,
+            time,
             key,
             keeps_cursor: job.keeps_cursor,
+            cursor_refusal: SetOnce::new(),
             began: Instant::now(),
             took: OnceLock::new(),
             exit_code: OnceLock::new(),
@@ -146,6 +152,18 @@ impl Run {
         self.0.is_settled.store(true, SeqCst);
     }
 
+    pub(super) fn saved_cursor(&self) -> Bytes {
+        self.0.store.state().cursor_for(self.time(), self.0.keeps_cursor)
+    }
+
+    pub(super) async fn cursor_refused(&self) {
+        self.0.cursor_refusal.wait().await;
+    }
+
+    pub(super) fn cursor_refusal(&self) -> Option<Error> {
+        self.0.cursor_refusal.get().cloned()
+    }
+
     fn report_timeout(&self) -> Loss {
         self.0.is_timeout_reported.store(true, SeqCst);
         TIMED_OUT
@@ -157,16 +175,27 @@ impl Run {
         self.report_timeout()
     }
 
-    /// Returns the tick. For an idempotency key, use [`key`](Self::key), which also distinguishes manual runs.
+    /// Returns the tick. Other jobs can have the same tick, so use [`key`](Self::key) as an idempotency key.
     #[must_use]
     pub fn tick(&self) -> Tick {
         self.0.started.tick
     }
 
-    /// Returns an idempotency key, which is normally the tick as text.
+    /// Returns the tick as text, as in `2027-01-05T03:00:00Z`.
     ///
-    /// A [manual run](super::Job::run_manually) outside the schedule gets a key that differs from every tick:
+    /// A [manual run](super::Job::run_manually) outside the schedule gets a time that differs from every tick:
     /// its start time with a fraction of a second, as in `2027-01-05T09:30:10.250913Z`.
+    #[must_use]
+    pub fn time(&self) -> &str {
+        &self.0.time
+    }
+
+    /// Returns an idempotency key that is the same for all attempts at this tick, and differs from the keys of other
+    /// ticks and other jobs. It consists of the job's name and the [time](Self::time), as in
+    /// `report@2027-01-05T03:00:00Z`.
+    ///
+    /// A tick keeps the key with which it was first started. If a release whose keys had no job name started it, the
+    /// key is only the time.
     #[must_use]
     pub fn key(&self) -> &str {
         &self.0.key
@@ -275,9 +304,26 @@ impl Run {
     /// Each tick, and each [manual run](Job::run_manually), starts with an empty cursor. The rerun of an unfinished
     /// tick resumes from that tick's cursor, unless another run has saved a cursor since. With
     /// [`keep_cursor`](Job::keep_cursor), every run starts from the cursor that was saved last.
+    ///
+    /// On a service that [can lose the cursor](election_core::SessionOptions::accept_data_loss), this call fails the
+    /// attempt: [`check`](Self::check) fails at once, the work is dropped at its next `await`, and the log names the
+    /// remedy.
     #[must_use]
     pub fn cursor(&self) -> Bytes {
-        self.0.store.state().cursor_for(self.key(), self.0.keeps_cursor)
+        self.try_cursor().unwrap_or_else(|error| {
+            let _ = self.0.cursor_refusal.set(error);
+            self.leadership().stop(StopReason::Ended);
+            Bytes::new()
+        })
+    }
+
+    /// Like [`cursor`](Self::cursor), but returns an error instead of failing the attempt.
+    ///
+    /// # Errors
+    /// [`InvalidConfig`](ErrorKind::InvalidConfig) if the service
+    /// [can lose the cursor](election_core::SessionOptions::accept_data_loss).
+    pub fn try_cursor(&self) -> Result<Bytes> {
+        self.0.store.allows_cursor.clone().map(|()| self.saved_cursor())
     }
 
     /// Returns whether a newer cursor
@@ -292,13 +338,15 @@ impl Run {
     /// work has been told to stop.
     ///
     /// # Errors
-    /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the cursor exceeds [`MAX_CURSOR_BYTES`].
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the cursor exceeds [`MAX_CURSOR_BYTES`], or if the service
+    ///   [can lose it](election_core::SessionOptions::accept_data_loss).
     /// - [`Refused`](ErrorKind::Refused) if the attempt has ended.
     /// - The errors of [`save_checkpoint`](LeadershipHandle::save_checkpoint) that are not retryable.
     ///
     /// # Cancel safety
     /// If the future is dropped, later attempts may find the old or the new cursor.
     pub async fn save_cursor(&self, cursor: impl Into<Bytes>) -> Result<()> {
+        self.0.store.allows_cursor.clone()?;
         let cursor = cursor.into();
         if cursor.len() > MAX_CURSOR_BYTES {
             return Err(self.error(ErrorKind::InvalidConfig).with_message(format!(
@@ -315,7 +363,7 @@ impl Run {
                 )));
             }
             state.cursor = cursor;
-            state.cursor_key = Some(self.key().to_owned());
+            state.cursor_key = Some(self.time().to_owned());
             state.cursor_may_be_stale = false;
             Ok(())
         });

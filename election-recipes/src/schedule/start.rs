@@ -92,6 +92,7 @@ impl Job {
     /// - [`Refused`](ErrorKind::Refused) if the tick has failed, was interrupted or skipped, or has an
     ///   unknown outcome; or if the saved tick lies [in the future](super::State::tick_in_future). Use
     ///   [`State::outcome`](super::State::outcome) to distinguish these cases.
+    /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the schedule [needs a time zone](super::Schedule::needs_time_zone).
     /// - [`Timeout`](ErrorKind::Timeout) if the process gave up waiting.
     /// - [`Closed`](ErrorKind::Closed) if the job was told to stop before the tick finished.
     /// - The errors of [`run`](Self::run).
@@ -107,6 +108,13 @@ impl Job {
         let job = self.clone();
         let work = boxed_work(work);
         WorkerContext::run(self.worker.clone(), move |context| async move {
+            if job.clock.is_system() && job.schedule.needs_time_zone() {
+                return Err(Error::invalid_config(format!(
+                    "the schedule \"{0}\" has other ticks in this host's time zone than in UTC: name the zone of the \
+                     scheduler that starts this process, as in \"CRON_TZ=UTC {0}\"",
+                    job.schedule
+                )));
+            }
             let tick = job.tick_at(job.clock.now()).ok_or_else(|| {
                 Error::invalid_config(format!(
                     "the schedule \"{}\" has no tick before this host's current time: correct the system clock",

@@ -24,6 +24,10 @@ const MAX_GAPS: usize = 8;
 /// require a new version.
 const MARK: &str = "schedule/1 ";
 
+/// Replaces [`MARK`] while a tick is unfinished whose [key](super::Run::key) names the job. A release that reads only
+/// format 1 would retry that tick with another key.
+const MARK_WITH_NAMED_KEY: &str = "schedule/2 ";
+
 /// A job's progress, as stored in its election's checkpoint. Any process can [read](election_core::Coordinator::checkpoint) it.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[non_exhaustive]
@@ -53,9 +57,15 @@ pub struct State {
     /// The [cursor](super::Run::cursor) that was saved last, by any run.
     #[serde(skip)]
     pub cursor: Bytes,
-    /// The [key](super::Run::key) of the run that saved the cursor, until that run's tick has finished.
+    /// The [time](super::Run::time) of the run that saved the cursor, until that run's tick has finished.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub(super) cursor_key: Option<String>,
+    /// The ticks up to this time were handled by a release whose [keys](super::Run::key) lack the job's name. Such a
+    /// release does not save this field, so [`decode`](Self::decode) sets a missing value to `handled`.
+    bare_keys: Option<Tick>,
+    /// The exceptions from `bare_keys`: ticks that such a release skipped, and that this one has rerun.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    named_keys: Vec<Tick>,
     /// Every tick up to this time has been started or skipped. Only [`rewind`](super::rewind) moves this
     /// back.
     pub handled: Tick,
@@ -143,8 +153,8 @@ impl State {
         // The error does not quote the value, which belongs to another program and may contain secrets.
         Self::decode(&checkpoint.value).map(Some).ok_or_else(|| {
             let why = match format_of(&checkpoint.value) {
-                Some(found @ 2..) => format!(
-                    "the schedule's checkpoint has format {found}, and this version reads format 1: upgrade this process"
+                Some(found @ 3..) => format!(
+                    "the schedule's checkpoint has format {found}, and this version reads formats 1 and 2: upgrade this process"
                 ),
                 _ => format!(
                     "the checkpoint ({} bytes) does not belong to a scheduled job, and was left unchanged: give the job an \
@@ -209,6 +219,8 @@ impl State {
             cursor_may_be_stale: false,
             cursor: Bytes::new(),
             cursor_key: None,
+            bare_keys: Some(Tick::EPOCH),
+            named_keys: Vec::new(),
             handled,
             tolerance: 0,
             known_after: handled,
@@ -243,9 +255,22 @@ impl State {
         self.last.filter(|last| last.outcome == Outcome::Started)
     }
 
-    /// Returns the cursor that the run with this [key](super::Run::key) resumes from.
-    pub(super) fn cursor_for(&self, key: &str, keeps_cursor: bool) -> Bytes {
-        let is_own = self.cursor_key.as_deref() == Some(key);
+    /// Returns whether an earlier attempt at `tick` may have used the tick alone as its [key](super::Run::key).
+    pub(super) fn has_bare_key(&self, tick: Tick) -> bool {
+        Some(tick) <= self.bare_keys && !self.named_keys.contains(&tick)
+    }
+
+    /// Gives `tick` a key that names the job, if no attempt has used another key. Call this before a rerun is recorded.
+    pub(super) fn name_key_if_skipped(&mut self, tick: Tick) {
+        let is_skipped = self.gap_at(tick).is_some_and(|gap| gap.reason.outcome() == Outcome::Skipped);
+        if is_skipped && self.has_bare_key(tick) && tick > self.in_doubt && self.named_keys.len() < MAX_GAPS {
+            self.named_keys.push(tick);
+        }
+    }
+
+    /// Returns the cursor that the run with this [time](super::Run::time) resumes from.
+    pub(super) fn cursor_for(&self, time: &str, keeps_cursor: bool) -> Bytes {
+        let is_own = self.cursor_key.as_deref() == Some(time);
         if is_own || keeps_cursor { self.cursor.clone() } else { Bytes::new() }
     }
 
@@ -397,6 +422,7 @@ impl State {
     pub(super) fn rewind(&mut self, to: Tick) {
         self.remove_from_gaps(to.plus(1), self.handled);
         self.handled = to;
+        self.bare_keys = self.bare_keys.min(Some(to));
         self.local_time = None;
         self.known_after = self.known_after.min(to);
         self.in_doubt = self.in_doubt.min(to.plus(self.tolerance));
@@ -408,11 +434,13 @@ impl State {
     /// Encodes the state as a checkpoint value, discarding the oldest gaps if necessary. Eight gaps do not
     /// fit together with the longest schedule, candidate id and cursor.
     pub(super) fn encode(&mut self) -> Result<Vec<u8>> {
+        let has_named_key = self.unfinished().is_some_and(|last| !self.has_bare_key(last.tick));
+        let mark = if has_named_key { MARK_WITH_NAMED_KEY } else { MARK };
         loop {
             let line = serde_json::to_vec(self).map_err(|error| {
                 Error::new(ErrorKind::Unexpected, Operation::Checkpoint).with_source(error)
             })?;
-            let value = [MANAGED_CHECKPOINT.as_bytes(), MARK.as_bytes(), &line, b"\n", &self.cursor].concat();
+            let value = [MANAGED_CHECKPOINT.as_bytes(), mark.as_bytes(), &line, b"\n", &self.cursor].concat();
             if value.len() <= MAX_CHECKPOINT_BYTES || self.gaps.len() <= 1 {
                 return Ok(value);
             }
@@ -421,12 +449,13 @@ impl State {
     }
 
     fn decode(value: &Bytes) -> Option<Self> {
-        let mut parts = value
-            .strip_prefix(MANAGED_CHECKPOINT.as_bytes())?
-            .strip_prefix(MARK.as_bytes())?
-            .splitn(2, |byte| *byte == b'\n');
-        let state = serde_json::from_slice(parts.next()?).ok()?;
-        Some(Self { cursor: value.slice_ref(parts.next()?), ..state })
+        let marked = value.strip_prefix(MANAGED_CHECKPOINT.as_bytes())?;
+        let rest =
+            [MARK, MARK_WITH_NAMED_KEY].iter().find_map(|mark| marked.strip_prefix(mark.as_bytes()))?;
+        let mut parts = rest.splitn(2, |byte| *byte == b'\n');
+        let state: Self = serde_json::from_slice(parts.next()?).ok()?;
+        let bare_keys = state.bare_keys.or(Some(state.handled));
+        Some(Self { cursor: value.slice_ref(parts.next()?), bare_keys, ..state })
     }
 }
 

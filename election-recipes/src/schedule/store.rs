@@ -11,6 +11,8 @@ use super::state::State;
 pub(super) struct Store {
     /// The scheduler's leadership handle. Each attempt gets a child of this handle.
     pub(super) leadership: LeadershipHandle,
+    /// An error if the work may not use a cursor, because the service can lose it.
+    pub(super) allows_cursor: Result<()>,
     state: Mutex<State>,
     /// Held from reading the state until the state is saved. Otherwise, saving a cursor could overwrite an
     /// outcome that is saved concurrently.
@@ -20,8 +22,17 @@ pub(super) struct Store {
 impl Store {
     /// Creates a store and saves `state`, even if it is unchanged. The save stamps the checkpoint with this
     /// leader's token, which tells waiting processes that the leader runs the job.
-    pub(super) async fn create(leadership: LeadershipHandle, state: State) -> Result<Self> {
-        let store = Self { leadership, state: Mutex::new(state), saving: tokio::sync::Mutex::default() };
+    pub(super) async fn create(
+        leadership: LeadershipHandle,
+        state: State,
+        allows_cursor: Result<()>,
+    ) -> Result<Self> {
+        let store = Self {
+            leadership,
+            allows_cursor,
+            state: Mutex::new(state),
+            saving: tokio::sync::Mutex::default(),
+        };
         store.save(|_| ()).await?;
         Ok(store)
     }

@@ -11,8 +11,8 @@ use serde::{Deserialize, Deserializer, Serialize, Serializer, de};
 
 /// A time at which a schedule fires. It is always a whole second.
 ///
-/// A tick is the same for every attempt of every leader, so it can serve as an idempotency key. Ticks are
-/// displayed, parsed and serialized in RFC 3339 format, in UTC: `2026-12-26T03:00:00Z`.
+/// A tick is the same for every attempt of every leader, and is part of the [idempotency key](super::Run::key). Ticks
+/// are displayed, parsed and serialized in RFC 3339 format, in UTC: `2026-12-26T03:00:00Z`.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub struct Tick(Timestamp);
 

@@ -4,7 +4,8 @@ use std::collections::BTreeSet;
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::recipe::parameters;
+use election_core::Result;
+use election_core::recipe::{parameters, unknown_format};
 
 use super::group::MAX_SHARDS;
 
@@ -98,6 +99,15 @@ impl Announcement {
     /// Returns whether the member wants another member to take `shard`.
     pub(super) fn gives_up(&self, shard: u32) -> bool {
         self.standing == Standing::Suspended && self.failing.contains(&shard) && self.avoids.contains(&shard)
+    }
+
+    /// Fails if `value` is an announcement, or the group's checkpoint, in a later format. Format 1 has no field `format`.
+    pub(super) fn check_format(value: &[u8]) -> Result<()> {
+        let mut fields = parameters(str::from_utf8(value).unwrap_or_default()).flatten();
+        match fields.find(|(name, format)| *name == "format" && matches!(format.parse(), Ok(2u32..))) {
+            Some((_, format)) => Err(unknown_format("the shard group", &format)),
+            None => Ok(()),
+        }
     }
 
     /// Decodes an announcement. Unknown fields are ignored, because a later version may add fields.

@@ -136,12 +136,15 @@ impl ShardGroup {
     }
 
     /// Sets how long the application's runtime may hang before this process gives up its shards and leaves
-    /// the group. The default is two TTLs. Detecting a hang can take an additional quarter of the timeout.
-    /// The process rejoins when the runtime recovers.
+    /// the group. The default is two TTLs, or the longest timeout that a shard's work has passed to
+    /// [`restart_watchdog`](election_core::LeadershipHandle::restart_watchdog). Detecting a hang can take an
+    /// additional half of the timeout. The process rejoins when the runtime recovers.
     ///
-    /// If a shard's work takes longer to stop than both this timeout and 10 s, the shard is reported as
-    /// [overdue](super::MemberSummary::overdue), but keeps its owner. To end the work of a single shard that
-    /// hangs, use [`restart_watchdog`](election_core::LeadershipHandle::restart_watchdog).
+    /// Work that has set its own watchdog is never cut off by this one. It is told to stop, and keeps its shard
+    /// until it returns or its own watchdog fires.
+    ///
+    /// If a shard's work takes longer to stop than this timeout, its own watchdog's timeout and 10 s, the shard is
+    /// reported as [overdue](super::MemberSummary::overdue), but keeps its owner.
     #[must_use]
     pub fn watchdog(self, timeout: Duration) -> Self {
         Self { watchdog: Some(timeout), ..self }
@@ -267,6 +270,7 @@ impl ShardGroup {
     /// Checks that the group's non-empty checkpoint stores the same number of shards as this handle.
     pub(super) fn check_shards(&self, checkpoint: &[u8]) -> Result<()> {
         let Self { name, shards, election, .. } = self;
+        super::announcement::Announcement::check_format(checkpoint)?;
         let why = match decode_shards(checkpoint) {
             Some(stored) if stored == *shards => return Ok(()),
             Some(stored) => format!(

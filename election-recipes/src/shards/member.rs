@@ -37,7 +37,7 @@ const CONCURRENT_REQUESTS: usize = 32;
 /// announced change makes every member read the queue.
 const REVIEW_INTERVAL: Duration = Duration::from_secs(1);
 
-/// Work that was told to stop is overdue after the group's watchdog timeout, but no sooner than this.
+/// Work that was told to stop is overdue after its own or the group's watchdog timeout, but no sooner than this.
 const MIN_STOP_TIME: Duration = Duration::from_secs(10);
 
 /// A shard that was won, for the application to work on.
@@ -248,9 +248,11 @@ impl Member {
         outcome
     }
 
-    /// Ends all leaderships without the application's help, because its runtime hangs.
+    /// Ends the leaderships without the application's help, because its runtime hangs. Work that has its own watchdog
+    /// is only told to stop, and keeps its shard until it returns or that watchdog fires.
     pub(super) fn stall(self, timeout: Duration) {
-        self.shards.owned.values().for_each(|owned| owned.leadership.stall(timeout));
+        let leaderships = self.shards.owned.values().map(|owned| &owned.leadership);
+        leaderships.filter(|it| it.own_watchdog().is_none()).for_each(|leadership| leadership.stall(timeout));
     }
 
     async fn take_part(&mut self, leave: impl Future<Output = StopReason>) -> Result<()> {
@@ -339,6 +341,9 @@ impl Member {
     }
 
     fn update_roster(&mut self, queue: Vec<CandidateStatus>) -> Result<()> {
+        // A later version that joins behind this member must itself refuse, or use the older format.
+        let mut ahead = queue.iter().take_while(|member| member.id != self.id());
+        ahead.try_for_each(|member| Announcement::check_format(&member.value))?;
         let before = std::mem::replace(&mut self.roster, Roster::new(self.group.shards(), queue));
         match (self.phase, self.roster.member(self.id())) {
             (Phase::Joining, Some(_)) => self.phase = Phase::Verifying { joined: Instant::now() },
@@ -599,7 +604,8 @@ impl Member {
         let elector = self.group.elector(shard)?;
         let candidate = self.candidate.clone();
         let campaign = self.start(async move {
-            let won = elector.campaign(candidate).await;
+            // Until the work starts, dropping the leadership must hand the shard over at once.
+            let won = elector.campaign(candidate).await.inspect(|won| won.set_has_work(false));
             Event::Campaigned(shard, elector, won)
         });
         self.shards.waiting.insert(
@@ -650,7 +656,9 @@ impl Member {
     }
 
     fn step_down(&mut self, shard: u32) {
-        let overdue = self.start(sleep(self.stop_time).map(move |()| Event::Overdue(shard)));
+        let own = self.shards.owned.get(&shard).and_then(|owned| owned.leadership.own_watchdog());
+        let overdue = self
+            .start(sleep(self.stop_time.max(own.unwrap_or_default())).map(move |()| Event::Overdue(shard)));
         if let Some(owned) = self.shards.owned.get_mut(&shard).filter(|owned| owned.is_running()) {
             owned.state = Work::Moving { _overdue: overdue };
             owned.leadership.grant_turn();

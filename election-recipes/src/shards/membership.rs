@@ -1,7 +1,7 @@
 //! A member's candidacy in the group's election, and the check of the number of shards.
 
 use bytes::Bytes;
-use election_core::recipe::{CandidateExt, Retry};
+use election_core::recipe::{CandidateExt, LeadershipExt, Retry};
 use election_core::{Backoff, Candidate, Error, ErrorKind, LeadershipHandle, Operation, Result};
 use tokio::sync::watch;
 use tokio::time::sleep;
@@ -18,6 +18,7 @@ pub(super) async fn keep_record(
     let value = values.borrow_and_update().clone();
     let candidate = candidate.with_value(value)?.unyielding().with_values(values.clone());
     let leadership = group.coordinator.elector(group.election.as_str())?.campaign(candidate).await?;
+    leadership.set_has_work(false);
     let announce = async {
         // Write before waiting for a change, because the campaign may not have sent the latest value yet.
         loop {
@@ -39,8 +40,8 @@ pub(super) async fn keep_record(
 
 /// Stores the number of shards if it is not stored yet. This is the only duty of the group's leader.
 async fn store_shards(group: &ShardGroup, leadership: &LeadershipHandle) -> Result<()> {
-    if leadership.load_checkpoint().await?.value.is_empty() {
-        leadership.save_checkpoint(group.encode_shards()).await?;
+    if leadership.load_managed_checkpoint().await?.value.is_empty() {
+        leadership.save_managed_checkpoint(group.encode_shards().into()).await?;
     }
     Ok(())
 }

@@ -1,12 +1,14 @@
 //! [`ShardGroup::spawn`]: runs the shards' work on the application's runtime, and maintains the process's
 //! membership on the library's runtime.
 
+use std::collections::BTreeMap;
 use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
 use election_core::recipe::{
-    CandidateExt, ErrorExt, Failure, Mutex, Profile, WorkerContext, profile, random, should_log,
+    CandidateExt, ErrorExt, Failure, LeadershipExt, Mutex, Profile, WorkerContext, profile, random,
+    should_log,
 };
 use election_core::{
     Backoff, BoxError, Candidate, Error, ErrorKind, LeadershipHandle, MAX_NAME_BYTES, Result, StepDown,
@@ -27,6 +29,9 @@ const MAX_ID_BYTES: usize = MAX_NAME_BYTES - ".01234567".len();
 
 /// A probe that the watchdog sends to the application's runtime. The runtime responds by dropping the sender.
 type Ping = oneshot::Sender<()>;
+
+/// The latest leadership of each shard whose work this process has started.
+type Started = Arc<Mutex<BTreeMap<u32, LeadershipHandle>>>;
 
 impl ShardGroup {
     /// Starts a [`Worker`] that joins the group, and runs `work` in a separate task for each shard that this process owns.
@@ -101,7 +106,9 @@ impl ShardGroup {
         let (assign, mut assignments) = mpsc::unbounded_channel();
         let (ping, mut pings) = mpsc::unbounded_channel();
         let (stop, stopped) = oneshot::channel::<()>();
+        let started = Started::default();
         let supervisor = Supervisor {
+            started: started.clone(),
             group: Arc::new(self.clone()),
             candidate: context.candidate().clone(),
             watchdog: self.watchdog.unwrap_or(profile.ttl * 2),
@@ -123,7 +130,10 @@ impl ShardGroup {
                 // Respond from a spawned task, because `block_on` polls this future even if all worker
                 // threads hang.
                 Some(ping) = pings.recv() => drop(tasks.spawn(async move { drop::<Ping>(ping); None })),
-                Some(assignment) = assignments.recv() => drop(tasks.spawn(work_on(assignment, context.clone(), work.clone()))),
+                Some(assignment) = assignments.recv() => {
+                    started.lock().insert(assignment.shard, assignment.leadership.handle());
+                    tasks.spawn(work_on(assignment, context.clone(), work.clone()));
+                }
                 Some(ended) = tasks.join_next() => if shutdown.is_terminated() {
                     failure = failure.or(ended.ok().flatten());
                 },
@@ -173,6 +183,7 @@ struct Supervisor {
     candidate: Candidate,
     profile: Profile,
     watchdog: Duration,
+    started: Started,
     assign: mpsc::UnboundedSender<Assignment>,
     ping: mpsc::UnboundedSender<Ping>,
 }
@@ -251,8 +262,24 @@ impl Supervisor {
     }
 
     async fn hung(&self) {
-        while timeout(self.watchdog, self.answered()).await.is_ok() {
+        loop {
+            let (mut answered, sent) = (pin!(self.answered()), Instant::now());
+            while timeout(self.watchdog / 4, &mut answered).await.is_err() {
+                if sent.elapsed() >= self.patience() {
+                    return;
+                }
+            }
             sleep(self.watchdog / 4).await;
         }
+    }
+
+    /// Returns how long the runtime may hang. Work that sets a watchdog may block for that long, and so delay the
+    /// other shards' work before it can set its own.
+    fn patience(&self) -> Duration {
+        let started = self.started.lock();
+        let own = started.values().filter_map(LeadershipExt::own_watchdog);
+        // A watchdog that is switched off must not hide a hang of the other shards.
+        let own = own.filter(|timeout| *timeout < Duration::MAX);
+        self.group.watchdog.unwrap_or_else(|| own.fold(self.watchdog, Duration::max))
     }
 }

@@ -31,7 +31,7 @@ async fn main() -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Wins the new election too, and works until either leadership ends. Dropping `new` resigns it.
+/// Wins the new election too, and works until either leadership ends. Dropping `new` ends it, after the linger.
 async fn hold_both(old: LeadershipHandle, new: &dyn Elector, database: &str) -> anyhow::Result<()> {
     let new = old.idle(new.campaign(old.candidate().clone())).await??;
     tokio::select! {

@@ -40,7 +40,8 @@ async fn run_batches(shard: u32, leadership: &LeadershipHandle) -> anyhow::Resul
     println!("shard {shard}: starting at batch {batch}");
     while leadership.check().is_ok() {
         leadership.restart_watchdog(Duration::from_secs(30));
-        // Process this batch here, with an idempotency key: the next owner repeats it if the save is missing.
+        // Process this batch here. The next owner repeats it if the save is missing, so send an idempotency key
+        // that names the group, the shard and the batch.
         batch += 1;
         leadership.save_checkpoint(batch.to_string()).await?;
         leadership.sleep(Duration::from_secs(1)).await.ok(); // ends early if the shard has to move

@@ -29,7 +29,9 @@ pub enum Needs {
 /// failure, which fails the test.
 #[async_trait]
 pub trait Fixture: Send + Sync {
-    /// Starts a simulated process: an independent coordinator with its own network link.
+    /// Starts a simulated process: an independent coordinator with its own network link. Its
+    /// [`lock_linger`](election_core::SessionOptions::lock_linger) must be well below [`prompt`](Self::prompt), and it
+    /// must be [allowed to save checkpoints](election_core::SessionOptions::accept_data_loss).
     async fn process(&self) -> Box<dyn Process>;
 
     /// Starts a process that has permission to remove checkpoints. By default this starts an ordinary

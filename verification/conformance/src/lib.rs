@@ -57,6 +57,7 @@ mod helpers;
 pub mod isolation;
 pub mod lead;
 pub mod leaks;
+pub mod linger;
 pub mod list_candidates;
 pub mod listing;
 pub mod load;

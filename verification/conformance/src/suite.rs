@@ -79,6 +79,10 @@ macro_rules! conformance_tests {
                 resign_in_a_partition_fails_in_bounded_time
                 resign_completes_when_the_partition_heals
             }
+            linger Shared {
+                a_successor_waits_for_work_that_was_cut_off
+                a_successor_does_not_wait_for_work_that_has_finished
+            }
             loss Shared {
                 an_expired_session_ends_its_leaderships_permanently
                 a_partitioned_leader_stops_at_its_deadline

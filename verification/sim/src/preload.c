@@ -3,7 +3,8 @@
  * Randomness (the standard library's hashers, rand's generators, the polling order of tokio's select!) becomes a function of
  * the seed. Only the main thread, which runs the simulation, draws from that sequence.
  *
- * CLOCK_BOOTTIME and CLOCK_REALTIME stand still at the values that the simulation last set with clock_settime: see clock.rs. */
+ * CLOCK_BOOTTIME and CLOCK_REALTIME stand still at the values that the simulation last set with clock_settime: see clock.rs.
+ * CLOCK_MONOTONIC_RAW equals CLOCK_BOOTTIME. */
 #define _GNU_SOURCE
 #include <dlfcn.h>
 #include <errno.h>
@@ -61,8 +62,8 @@ int clock_settime(clockid_t id, const struct timespec *time) {
 
 int clock_gettime(clockid_t id, struct timespec *time) {
     static __thread int (*real)(clockid_t, struct timespec *);
-    if (id == CLOCK_BOOTTIME || id == CLOCK_REALTIME) {
-        *time = id == CLOCK_BOOTTIME ? boot_time : wall_time;
+    if (id == CLOCK_BOOTTIME || id == CLOCK_MONOTONIC_RAW || id == CLOCK_REALTIME) {
+        *time = id == CLOCK_REALTIME ? wall_time : boot_time;
         return 0;
     }
     if (!real) real = dlsym(RTLD_NEXT, "clock_gettime");

@@ -133,6 +133,7 @@ impl Settings {
             Backend::Paxos => {
                 // Only with the longest TTL does a founding that is a little early give two leaders.
                 session.ttl = if rng.random_bool(0.1) { MAX_TTL } else { ttl };
+                session.accept_data_loss = true;
                 let mut config = election_paxos::Config::default();
                 config.servers = servers;
                 config.plaintext = true;

@@ -64,6 +64,16 @@ impl<S: Service> ServerFixture<S> {
         Self { connect, ..self }
     }
 
+    /// Returns the comma-separated addresses of the servers.
+    pub fn authority(&self) -> String {
+        self.service.endpoints().join(",")
+    }
+
+    /// Returns the URL of a process that reaches the servers at `authority`.
+    pub fn url(&self, authority: &str) -> String {
+        self.service.url(authority, &self.root)
+    }
+
     /// Starts a process with one proxy per server. `url` builds the process's URL from the comma-separated addresses of
     /// the proxies.
     async fn start_process(&self, url: impl FnOnce(&str) -> String) -> Box<dyn Process> {
@@ -88,7 +98,7 @@ impl<S: Service> ServerFixture<S> {
     /// default is not much shorter than the TTL of these tests.
     async fn process_with(&self, parameter: &str, path: &Path) -> Box<dyn Process> {
         let parameter = format!("&lock_linger=0s&{parameter}={}", path.display());
-        self.start_process(|authority| self.service.url(authority, &self.root) + &parameter).await
+        self.start_process(|authority| self.url(authority) + &parameter).await
     }
 
     async fn try_delete(&self, election: &ElectionName, record: &Record) {
@@ -113,7 +123,9 @@ async fn records(service: &dyn Service, root: &str, election: &ElectionName) -> 
 #[async_trait]
 impl<S: Service> Fixture for ServerFixture<S> {
     async fn process(&self) -> Box<dyn Process> {
-        self.start_process(|authority| self.service.url(authority, &self.root)).await
+        // The default linger would be up to a whole TTL here, and many laws drop leaderships in a loop.
+        let linger = format!("&lock_linger={}ms", (self.ttl() / 5).as_millis());
+        self.start_process(|authority| self.url(authority) + &linger).await
     }
 
     async fn administrator(&self) -> Box<dyn Process> {
@@ -129,8 +141,7 @@ impl<S: Service> Fixture for ServerFixture<S> {
     }
 
     async fn revoker(&self) -> election::revoke::Revoker {
-        let url = self.service.url(&self.service.endpoints().join(","), &self.root);
-        election::revoker(&url).await.expect("a revoker")
+        election::revoker(&self.url(&self.authority())).await.expect("a revoker")
     }
 
     fn election(&self, name: &str) -> ElectionName {
@@ -571,8 +582,10 @@ pub mod raft {
             let (list, ttl) = (list.join(","), slowed(TTL).min(MAX_TTL).as_millis());
             let is_paxos = backend == Backend::Paxos;
             let scheme = if is_paxos { "paxos+tls" } else { "rafts" };
-            let url =
-                |who: &str| format!("{scheme}://{list}?profile=fast&ttl={ttl}ms&{}", certificates.query(who));
+            let linger = ttl / 5;
+            let settings =
+                format!("profile=fast&ttl={ttl}ms&lock_linger={linger}ms&accept_data_loss={is_paxos}");
+            let url = |who: &str| format!("{scheme}://{list}?{settings}&{}", certificates.query(who));
             let member = |id| {
                 let data =
                     if is_paxos { String::new() } else { format!("&data={}/{id}", folder.path().display()) };

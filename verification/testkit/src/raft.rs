@@ -176,8 +176,11 @@ impl RaftCluster {
     }
 
     /// The parameters of a URL with the certificate of `who`: `client`, `admin`, or a member, as `node-1`.
+    /// They also allow checkpoints on Paxos.
     pub fn query(&self, who: &str) -> String {
-        self.certificates.as_ref().map_or_else(|| "plaintext=yes".to_owned(), |files| files.query(who))
+        let tls =
+            self.certificates.as_ref().map_or_else(|| "plaintext=yes".to_owned(), |files| files.query(who));
+        if self.backend() == Backend::Paxos { tls + "&accept_data_loss=yes" } else { tls }
     }
 
     /// The certificates of a [secure](RaftOptions::secure) group.

@@ -177,7 +177,7 @@ fn sha1(text: &str) -> String {
 impl Cells for Redis {
     fn url(&self, authority: &str, root: &str, ttl: Duration) -> String {
         let ttl = ttl.as_millis();
-        format!("redis://{authority}?root={root}&ttl={ttl}ms&max_ttl={ttl}ms")
+        format!("redis://{authority}?root={root}&ttl={ttl}ms&max_ttl={ttl}ms&accept_data_loss=yes")
     }
 
     async fn get(&self, root: &str, key: &str) -> Result<Option<(String, Vec<u8>)>> {

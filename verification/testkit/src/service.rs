@@ -327,7 +327,8 @@ impl ZkService {
 impl Service for ZkService {
     fn url(&self, authority: &str, root: &str) -> String {
         let (ttl, timeout) = (self.ttl.as_millis(), slowed(Duration::from_secs(1)).as_millis());
-        format!("zk://{authority}?root=/{root}&ttl={ttl}ms&timeout={timeout}ms")
+        let accept = crate::zk::may_be_refused();
+        format!("zk://{authority}?root=/{root}&ttl={ttl}ms&timeout={timeout}ms&accept_data_loss={accept}")
     }
 
     fn servers(&self) -> &Servers {

@@ -176,6 +176,11 @@ impl ZkOptions {
     }
 }
 
+/// Returns whether only the distribution's ZooKeeper is installed, whose ensembles may need `accept_data_loss`.
+pub fn may_be_refused() -> bool {
+    need::current_zookeeper().is_none()
+}
+
 /// Running ZooKeeper servers, which are stopped on drop. Use the methods of [`ProbedServers`] to kill, pause and
 /// restart them. Server `i` has the ZooKeeper ID `i + 1`.
 #[derive(Debug, derive_more::Deref)]

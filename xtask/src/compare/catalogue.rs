@@ -71,9 +71,11 @@ pub(super) const SECTIONS: [(&str, &[Row]); 4] = [
         row("failover-restart", Unit::Time, "Restart",
             "failover when the killed process restarts at once on its host, including a safety wait of 1 s (`lock_linger`)"),
         row("failover-elect-run", Unit::Time, "Crash under `elect run`",
-            "time from `kill -9` of the leader's command until the next leader's command runs"),
+            "time from `kill -9` of the leader's command until the next leader's command runs, including that wait"),
         row("failover-elect-revoke", Unit::Time, "Crash under `elect revoke`",
-            "failover when `elect revoke` ends the killed leader's session"),
+            "failover when `elect revoke` ends the killed leader's session, including that wait"),
+        row("failover-elect-no-linger", Unit::Time, "Crash with no linger",
+            "the crash under `elect run` with `--linger 0s`, which is safe only if all work is fenced or idempotent"),
     ]),
     ("Network latency", &[
         row("failover-10ms", Unit::Time, "Failover, 10 ms RTT",

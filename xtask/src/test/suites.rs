@@ -452,9 +452,7 @@ mod tests {
         };
         assert_eq!(needs(&["election-postgres".into()])?, ["cc", "protoc", "postgres"]);
         assert!(
-            !needs(&[])?
-                .iter()
-                .any(|need| { ["go", "client-go", "javac", "valkey-server", "minio"].contains(need) })
+            !needs(&[])?.iter().any(|need| { ["go", "client-go", "javac", "valkey-server"].contains(need) })
         );
         Ok(())
     }

@@ -80,7 +80,7 @@ fn an_invalid_url_gets_a_remedy_and_shows_no_secret() {
         ("kv://h?timeout=0s", "timeout is 0ns: expected 1ms to 3600s"),
         (
             "kv://h?tll=hush",
-            "unknown parameter \"tll\": expected one of ttl, timeout, drift, margin, lock_dir, lock_linger, session_file, user",
+            "unknown parameter \"tll\": expected one of ttl, timeout, drift, margin, lock_dir, lock_linger, accept_data_loss, session_file, user",
         ),
     ] {
         let error = url.parse::<Config>().unwrap_err();

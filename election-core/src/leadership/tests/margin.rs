@@ -62,7 +62,7 @@ async fn the_margin_follows_a_loss_whatever_becomes_of_the_coordinator() {
 async fn the_margin_follows_a_close_during_the_work() {
     let took = handover(async |process, leadership| {
         let elector = process.elector("e").unwrap();
-        let work = work_and_resign(&*elector, None, leadership, |_| pending::<()>());
+        let work = work_and_resign(&*elector, None, leadership, |_| pending::<()>(), |()| false);
         tokio::join!(work, process.close()).1.unwrap();
     });
     assert_eq!(took.await, MARGIN);

@@ -29,7 +29,9 @@ async fn only_its_user_can_read_the_file_and_debug_shows_no_secret() {
 fn the_format_is_fixed_and_a_newer_one_is_refused() {
     let text = "election session file, format 2\nurl etcd://h\ndirectory /\nsession 7%0A\nwriter 4\nboot b\npid_namespace p\n\
                 process 9@300\nancestors 8@200 1@100\ncgroup_namespace c\ncgroup /app\n";
-    assert_eq!(Contents::read_from(text.as_bytes()).unwrap().encode(), text);
+    // The linger is optional.
+    let with_linger = text.replace("boot b", "linger_ms 1000\nboot b");
+    assert_eq!(Contents::read_from(text.as_bytes()).unwrap().encode(), with_linger);
     let error = Contents::read_from(text.replace("format 2", "format 3").as_bytes()).unwrap_err();
     assert!(error.to_string().contains("has format 3, and this version reads format 2: use"), "{error}");
 }
@@ -37,8 +39,15 @@ fn the_format_is_fixed_and_a_newer_one_is_refused() {
 #[test]
 fn a_truncated_file_is_rejected() {
     let owner = Owner::current().unwrap();
-    let text =
-        Contents { url: URL.into(), directory: "/".into(), session: "7".into(), writer: 4, owner }.encode();
+    let text = Contents {
+        url: URL.into(),
+        directory: "/".into(),
+        session: "7".into(),
+        linger: Duration::ZERO,
+        writer: 4,
+        owner,
+    }
+    .encode();
     assert!(Contents::decode(&format!("{text}of a later version\n")).is_some());
     assert!((0..text.len()).all(|length| Contents::decode(&text[..length]).is_none()));
 }

@@ -247,7 +247,7 @@ async fn a_request_finishes_at_a_shutdown_and_is_dropped_at_a_loss() {
             );
         };
         let (ended, ()) = tokio::join!(worker.join(), request);
-        ended.unwrap();
+        assert_eq!(ended.map_err(|error| error.kind()).err(), lost.then_some(ErrorKind::SessionLost));
     }
 }
 
@@ -367,6 +367,22 @@ async fn lead_resigns_after_its_guards_and_then_passes_a_panic_on() {
         Failure::of_panic(&*leading.await.unwrap_err().into_panic()).to_string(),
         "the work panicked: a bug in the work"
     );
+}
+
+#[tokio::test(start_paused = true)]
+async fn lead_returns_a_loss_that_has_stopped_a_guarded_task() {
+    let (process, _) = two_processes();
+    let work = |leadership: LeadershipHandle| {
+        let (guard, process) = (leadership.guard().unwrap(), process.clone());
+        tokio::spawn(async move {
+            sleep(SECOND).await;
+            memory::sever(&process);
+            guard.ended().await
+        });
+        async {}
+    };
+    let led = process.elector("e").unwrap().lead(candidate("a"), work).await;
+    assert_eq!(led.map_err(|error| error.kind()), Err(ErrorKind::SessionLost));
 }
 
 #[tokio::test(start_paused = true)]

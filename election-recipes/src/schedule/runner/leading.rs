@@ -31,9 +31,20 @@ const MIN_LOGGED_DELAY: Duration = Duration::from_secs(10);
 enum Exit {
     Succeeded,
     Failed(Failure),
-    Panicked(Failure),
+    /// The work has panicked, or has asked for a cursor that it may not use.
+    Aborted(Failure),
     /// The future was dropped because it ran for longer than the timeout plus the grace period.
     Dropped,
+}
+
+impl Exit {
+    fn may_have_cut_off(&self) -> bool {
+        match self {
+            Self::Succeeded => false,
+            Self::Failed(error) => error.may_have_cut_off(),
+            Self::Aborted(_) | Self::Dropped => true,
+        }
+    }
 }
 
 impl Runner<'_> {
@@ -72,7 +83,13 @@ impl Runner<'_> {
     /// Loads the job's state, adapts it to this process's goal, and saves it under the new leadership.
     async fn load(&self, leadership: LeadershipHandle) -> Result<Store> {
         expect_progress(&leadership, Duration::ZERO);
-        let checkpoint = retry(|| leadership.load_checkpoint()).await?;
+        let allows_cursor = match retry(|| leadership.check_durable()).await {
+            Err(error) if error.kind() != ErrorKind::InvalidConfig || self.job.keeps_cursor => {
+                return Err(error);
+            }
+            allowed => allowed,
+        };
+        let checkpoint = retry(|| leadership.load_managed_checkpoint()).await?;
         let loaded = State::read(&checkpoint)?;
         let now = self.job.now();
         let mut state = match self.goal {
@@ -88,7 +105,7 @@ impl Runner<'_> {
                 "the job's cursor may be stale: the service may have lost the latest saved progress, so some work may be repeated"
             );
         }
-        Store::create(leadership, state).await
+        Store::create(leadership, state, allows_cursor).await
     }
 
     /// Adapts a loaded state to this job. A new or changed schedule begins after `origin`. A new job also
@@ -237,10 +254,12 @@ impl Runner<'_> {
         if self.goal == Goal::One(tick) && attempt == 1 {
             job.warn_if_out_of_step(tick);
         }
-        let key = if self.goal == Goal::Now { manual_run_key(job.clock.now()) } else { tick.to_string() };
-        let run = Run::new(store.clone(), started, key, job);
+        let time = if self.goal == Goal::Now { manual_run_time(job.clock.now()) } else { tick.to_string() };
+        let is_bare = self.goal != Goal::Now && store.state().has_bare_key(tick);
+        let key = if is_bare { time.clone() } else { format!("{election}@{time}") };
+        let run = Run::new(store.clone(), started, time, key, job);
         *self.latest.lock() = Some(run.clone());
-        let cursor = run.cursor();
+        let cursor = run.saved_cursor();
         let limit = job.timeout.saturating_add(job.grace);
         expect_progress(run.leadership(), limit);
         store.leadership.leave_watchdog();
@@ -250,16 +269,21 @@ impl Runner<'_> {
         };
         let work = AssertUnwindSafe(work).catch_unwind().map(|returned| match returned {
             Ok(result) => result.map_or_else(Exit::Failed, |()| Exit::Succeeded),
-            Err(panic) => Exit::Panicked(Failure::of_panic(&*panic)),
+            Err(panic) => Exit::Aborted(Failure::of_panic(&*panic)),
         });
         let work = timeout(limit, work)
             .instrument(tracing::info_span!("job", tick = %self.job.schedule.in_zone(tick), attempt));
         self.activity.send_replace(Activity::Attempting);
         let exit = tokio::select! {
             biased;
+            () = run.cursor_refused() => Exit::Dropped,
             exit = work => exit.unwrap_or(Exit::Dropped),
             never = report::long_run(election, job, tick) => never,
         };
+        let exit = run.cursor_refusal().map_or(exit, |error| Exit::Aborted(Failure::new(error)));
+        if exit.may_have_cut_off() {
+            store.leadership.delay_handover(store.leadership.timing().linger);
+        }
         let reported = run.reported_stop();
         // Stop any tasks that the attempt spawned and left running.
         run.leadership().stop(StopReason::Ended);
@@ -282,7 +306,7 @@ impl Runner<'_> {
         let stopped = |error: Option<Failure>| {
             let error = error.filter(|error| !error.is_stop()).map(tracing::field::display);
             tracing::warn!(election, %tick, attempt, error, "the attempt was stopped before the tick finished");
-            Ending::Stopped { has_advanced: run.cursor() != cursor }
+            Ending::Stopped { has_advanced: run.saved_cursor() != cursor }
         };
         run.end(match (exit, reported) {
             (Exit::Succeeded, None) => Ending::Finished,
@@ -290,7 +314,7 @@ impl Runner<'_> {
             (Exit::Succeeded | Exit::Dropped, _) if run.ending() == Some(Ending::Finished) => {
                 Ending::Finished
             }
-            (Exit::Panicked(error), _) | (Exit::Failed(error), None | Some(TIMED_OUT)) => failed(error),
+            (Exit::Aborted(error), _) | (Exit::Failed(error), None | Some(TIMED_OUT)) => failed(error),
             (Exit::Dropped, _) | (Exit::Succeeded, Some(TIMED_OUT)) => failed(Failure::new(TIMED_OUT)),
             (Exit::Succeeded, Some(_)) => stopped(None),
             (Exit::Failed(error), Some(_)) => stopped(Some(error)),
@@ -421,6 +445,7 @@ impl Runner<'_> {
             if let Some(crashed) = state.unfinished().filter(|last| last.tick == tick) {
                 state.conclude(crashed, Err(Reason::CutShort));
             }
+            state.name_key_if_skipped(tick);
             state.set_outcome(started, Err(Reason::Rerun));
         };
         let run = self.attempt_once(store, started, start).await?;
@@ -453,9 +478,9 @@ fn manual_result(run: &Run, what: &str) -> Result<()> {
     }
 }
 
-/// Returns the idempotency key of a manual run outside the schedule. The key has a non-zero fraction of a
+/// Returns the time that identifies a manual run outside the schedule. The time has a non-zero fraction of a
 /// second, so it differs from every tick even when it is parsed as a time.
-fn manual_run_key(now: SystemTime) -> String {
+fn manual_run_time(now: SystemTime) -> String {
     let micros = now.duration_since(UNIX_EPOCH).unwrap_or_default().subsec_micros().max(1);
     Tick::floor(now).to_string().replace('Z', &format!(".{micros:06}Z"))
 }

@@ -247,11 +247,15 @@ fn the_format_of_the_checkpoint_is_fixed() {
     let checkpoint = election_core::Checkpoint::new(saved, election_core::FencingToken::new(1));
     let mut state = State::read(&checkpoint).unwrap().unwrap();
     assert_eq!((state.next_tick(), &state.cursor[..]), (Some(at(120)), &b"row\n7"[..]));
-    assert_eq!(state.encode().unwrap(), saved.as_bytes());
+    let with_keys = saved.replace(r#""handled""#, r#""bare_keys":"2027-01-04T00:01:00Z","handled""#);
+    assert_eq!(String::from_utf8(state.encode().unwrap()).unwrap(), with_keys);
     state.schedule = format!("CRON_TZ=America/Argentina/ComodRivadavia {}", "1".repeat(512));
     state.cursor = vec![0; MAX_CURSOR_BYTES].into();
     state.cursor_key = Some("2027-01-05T09:30:10.250913Z".into());
-    (0..100).for_each(|n| state.add_gap(Gap::of(at(n), Reason::ScheduleChanged)));
+    for tick in (0..100).map(at) {
+        state.add_gap(Gap::of(tick, Reason::ScheduleChanged));
+        state.name_key_if_skipped(tick);
+    }
     state.counts.by_outcome().into_iter().for_each(|(outcome, _)| state.counts.add(outcome, u64::MAX));
     state.tolerance = u64::MAX;
     state.cursor_may_be_stale = true;

@@ -1,6 +1,8 @@
 //! Tests of a job's saved state: manual runs, cursors and time zones.
 
+use election_conformance::assert_safe;
 use election_core::LeadershipHandle;
+use election_core::recipe::LeadershipExt;
 
 use super::*;
 use crate::schedule::Manual;
@@ -10,7 +12,7 @@ async fn a_run_by_hand_is_no_tick_and_overlaps_none() {
     let world = World::new();
     let by_hand = || {
         let work = world.recorded(async |run: Run| {
-            assert!(run.key().parse::<Tick>().is_err(), "{}", run.key());
+            assert!(run.time().parse::<Tick>().is_err(), "{}", run.time());
             sleep(secs(50)).await;
             run.set_exit_code(3);
             Err("no")
@@ -175,4 +177,42 @@ async fn a_job_that_moves_west_later_in_the_day_neither_runs_nor_reports_that_da
         let state = world.state().await;
         assert_eq!((world.ticks(), state.next_tick(), state.gaps), (ticks, Some(at(90_060)), vec![]));
     }
+}
+
+/// The first release used the time alone as the key, and refuses format 2.
+#[tokio::test(start_paused = true)]
+async fn a_tick_has_one_key_whichever_release_runs_it() {
+    let world = World::new();
+    let job = world.job(MINUTELY).attempts(1).catch_up(1);
+    world.start_once(job.clone(), async |_| Err("no")).exit().await.unwrap_err();
+    world.until(120).await;
+    world.start_once(job.clone(), async |_| Ok(())).exit().await.unwrap();
+    let coordinator = world.service.connect();
+    let stored =
+        async || String::from_utf8(coordinator.checkpoint(ELECTION).await.unwrap().value.into()).unwrap();
+    let released = stored().await.replace(r#""bare_keys":"1970-01-01T00:00:00Z","#, "");
+    let leadership = coordinator.elector(ELECTION).unwrap().campaign(Candidate::default()).await.unwrap();
+    leadership.save_managed_checkpoint(released.into()).await.unwrap();
+    leadership.resign().await.unwrap();
+
+    let expect = |key: String| {
+        move |run: Run| {
+            assert_safe!(run.key() == key, "{} instead of {key}", run.key());
+            async {
+                sleep(secs(2)).await;
+                Ok(())
+            }
+        }
+    };
+    let named = |time| format!("{ELECTION}@{}", at(time));
+    // The first release has started the first tick, and has skipped the second.
+    for (time, key) in [(0, at(0).to_string()), (60, named(60)), (60, named(60))] {
+        world.rerun(Manual::ForcedRerun(at(time)), expect(key)).exit().await.unwrap();
+    }
+    world.until(180).await;
+    let running = world.start_once(job, expect(named(180)));
+    world.until(181).await;
+    assert_safe!(stored().await.contains("schedule/2 "), "the first release would retry it with another key");
+    running.exit().await.unwrap();
+    assert!(stored().await.contains("schedule/1 "));
 }

@@ -421,7 +421,7 @@ async fn a_checkpoint_that_is_not_a_schedules_is_an_error_and_is_kept() {
     for (value, why) in [
         ("invoice 7", "of its own"),
         ("election-recipe=schedule/1 {}\n", "of its own"),
-        ("election-recipe=schedule/2 {}\n", "has format 2, and this version reads format 1: upgrade"),
+        ("election-recipe=schedule/3 {}\n", "has format 3, and this version reads formats 1 and 2: upgrade"),
     ] {
         let world = World::new();
         let other = world.service.connect();

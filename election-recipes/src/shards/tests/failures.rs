@@ -3,11 +3,13 @@
 use std::future::pending;
 use std::time::Duration;
 
+use election_conformance::assert_safe;
 use election_core::{Candidate, ErrorKind, LeadershipHandle, memory};
+use tokio::sync::{mpsc, watch};
 use tokio::time::sleep;
 
 use super::seeds::{for_seeds, group};
-use super::world::{MOMENT, SETTLING, TTL, World};
+use super::world::{MOMENT, SETTLING, TTL, World, unless_hung};
 use crate::shards::ShardGroup;
 use crate::shards::roster::Roster;
 use crate::test_log;
@@ -347,4 +349,39 @@ async fn a_loss_during_the_shutdown_is_returned() {
         .stop_on(shutdown)
         .run_in_place(|_, _| pending::<election_core::Result<()>>());
     assert_eq!(ended.await.unwrap_err().kind(), ErrorKind::SessionLost);
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_member_refuses_a_group_of_a_later_format() {
+    let coordinator = World::new(0, 1).service.connect();
+    let later = Candidate::new("later").unwrap().with_value("format=2&shards=2&limit=1&rank=1").unwrap();
+    let _record = coordinator.elector("billing.shards").unwrap().campaign(later).await.unwrap();
+    let group = ShardGroup::new(&coordinator, "billing", 2).unwrap().stop_on(sleep(MINUTE));
+    let error = group.run_in_place(super::idle).await.unwrap_err();
+    assert!(error.to_string().contains("upgrade this process"), "{error}");
+}
+
+/// The runtime hangs for longer than the group's watchdog allows, as it does while a batch blocks its only thread.
+#[tokio::test(start_paused = true)]
+async fn work_that_has_set_a_watchdog_is_judged_by_that_watchdog() {
+    for group_watchdog in [None, Some(TTL)] {
+        let coordinator = World::new(0, 1).service.connect();
+        let group = ShardGroup::new(&coordinator, "billing", 1).unwrap();
+        let (owners, group) = (group.clone(), group_watchdog.into_iter().fold(group, ShardGroup::watchdog));
+        let ((is_hung, hangs), (started, mut batches)) = (watch::channel(false), mpsc::unbounded_channel());
+        let work = move |_, leadership: LeadershipHandle| {
+            leadership.restart_watchdog(MINUTE);
+            started.send(leadership).unwrap();
+            pending::<election_core::Result<()>>()
+        };
+        let _member = tokio::spawn(unless_hung(hangs, group.run_in_place(work)));
+        let batch = batches.recv().await.unwrap();
+        is_hung.send_replace(true);
+        sleep(MINUTE - MOMENT).await;
+        let check = if group_watchdog.is_some() { batch.ignoring_stop().check() } else { batch.check() };
+        assert_safe!(check.is_ok() && owners.owner(0).await.unwrap().is_some(), "{check:?}");
+        sleep(TTL).await;
+        assert!(batch.ignoring_stop().check().is_err());
+        assert!(owners.owner(0).await.unwrap().is_none());
+    }
 }

@@ -281,7 +281,7 @@ impl World {
     }
 }
 
-async fn unless_hung<F: Future>(mut is_hung: watch::Receiver<bool>, future: F) -> F::Output {
+pub(super) async fn unless_hung<F: Future>(mut is_hung: watch::Receiver<bool>, future: F) -> F::Output {
     let mut future = pin!(future);
     loop {
         tokio::select! {
@@ -318,8 +318,6 @@ impl Worker {
         }
         let stop_time = self.ledger.lock().shards[shard].stop_time;
         if !stop_time.is_zero() {
-            // The work's timeout must not delay the group's watchdog.
-            leadership.restart_watchdog(Duration::MAX);
             sleep(stop_time).await;
         }
         self.count(shard, count + 1, &leadership).await?;

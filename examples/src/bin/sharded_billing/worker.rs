@@ -88,8 +88,8 @@ async fn charge(
             );
         } else {
             // The previous owner may have died between this charge and its checkpoint. It sent the same key,
-            // so the provider does not charge again.
-            let request = client.post(&charges).header("Idempotency-Key", &invoice);
+            // so the provider does not charge again. The prefix keeps the key apart from the customer's other charges.
+            let request = client.post(&charges).header("Idempotency-Key", format!("monthly-fee/{invoice}"));
             let response = request.json(&json!({ "reference": invoice, "cents": 1000 })).send().await?;
             match response.status() {
                 StatusCode::PAYMENT_REQUIRED => tracing::warn!(invoice, "the card was declined"),

@@ -4,6 +4,8 @@
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 
 mod boot_clock;
+#[cfg(all(feature = "kubernetes", feature = "redis", feature = "s3"))]
+mod defaults;
 mod etcd;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;

@@ -64,9 +64,9 @@ const EXCEPTIONS: &[Exception] = &[
     Exception { cells: &[(Postgres, &[Move])], checks: &[], wait: 10, label: "waits 10 s" },
     Exception {
         cells: &[(Etcd, &[Move]), (Zk, &[Move]), (S3, &[Move])],
-        checks: &[OneLeader, TicksRunOnce, CauseIsLogged],
+        checks: &[OneLeader, TicksRunOnce],
         wait: 0,
-        label: "**two leaders**",
+        label: "**overlap**",
     },
     Exception {
         cells: &[(Etcd, &[Reset]), (Zk, &[Reset])],

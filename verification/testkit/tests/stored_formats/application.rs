@@ -35,8 +35,11 @@ fn job(coordinator: &Coordinator, now: &str) -> Result<Job> {
     Ok(job.candidate(Candidate::new("scheduler")?).clock(clock))
 }
 
+/// A shard's number, token and checkpoint.
+type Report = (u32, FencingToken, String);
+
 /// Starts the group's work, which reports each shard's token and checkpoint, and then saves its own checkpoint.
-fn spawn_shards(coordinator: &Coordinator) -> Result<(Worker, mpsc::Receiver<(u32, FencingToken, String)>)> {
+fn spawn_shards(coordinator: &Coordinator) -> Result<(Worker, mpsc::Receiver<Report>)> {
     let (report, reports) = mpsc::channel(SHARDS as usize);
     let group = ShardGroup::new(coordinator, "users", SHARDS)?.settling_time(Duration::from_millis(100));
     let worker =

@@ -27,7 +27,7 @@ const LEASE: i64 = 1;
 
 pub(crate) enum Server {
     Etcd(Etcd),
-    Kubernetes(Box<Kubernetes>, Access),
+    Kubernetes(Kubernetes, Access),
     Postgres(Postgres),
     Raft(RaftCluster),
     Redis(Redis),
@@ -60,7 +60,7 @@ impl Server {
             Backend::Kubernetes => {
                 let server = Kubernetes::start(KubernetesOptions::new()).await?;
                 let access = server.namespace().await?;
-                Self::Kubernetes(Box::new(server), access)
+                Self::Kubernetes(server, access)
             }
             Backend::Postgres => Self::Postgres(Postgres::start().await?),
             Backend::Raft => {
