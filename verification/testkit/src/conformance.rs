@@ -124,7 +124,7 @@ async fn records(service: &dyn Service, root: &str, election: &ElectionName) -> 
 impl<S: Service> Fixture for ServerFixture<S> {
     async fn process(&self) -> Box<dyn Process> {
         // The default linger would be up to a whole TTL here, and many laws drop leaderships in a loop.
-        let linger = format!("&lock_linger={}ms", (self.ttl() / 5).as_millis());
+        let linger = format!("&lock_linger={}ms", (self.ttl() / 8).as_millis());
         self.start_process(|authority| self.url(authority) + &linger).await
     }
 
@@ -582,7 +582,7 @@ pub mod raft {
             let (list, ttl) = (list.join(","), slowed(TTL).min(MAX_TTL).as_millis());
             let is_paxos = backend == Backend::Paxos;
             let scheme = if is_paxos { "paxos+tls" } else { "rafts" };
-            let linger = ttl / 5;
+            let linger = ttl / 8;
             let settings =
                 format!("profile=fast&ttl={ttl}ms&lock_linger={linger}ms&accept_data_loss={is_paxos}");
             let url = |who: &str| format!("{scheme}://{list}?{settings}&{}", certificates.query(who));

@@ -374,7 +374,7 @@ async fn work_that_has_set_a_watchdog_is_judged_by_that_watchdog() {
             started.send(leadership).unwrap();
             pending::<election_core::Result<()>>()
         };
-        let _member = tokio::spawn(unless_hung(hangs, group.run_in_place(work)));
+        let member = tokio::spawn(unless_hung(hangs, group.run_in_place(work)));
         let batch = batches.recv().await.unwrap();
         is_hung.send_replace(true);
         sleep(MINUTE - MOMENT).await;
@@ -383,5 +383,6 @@ async fn work_that_has_set_a_watchdog_is_judged_by_that_watchdog() {
         sleep(TTL).await;
         assert!(batch.ignoring_stop().check().is_err());
         assert!(owners.owner(0).await.unwrap().is_none());
+        member.abort();
     }
 }
