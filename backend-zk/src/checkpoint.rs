@@ -175,13 +175,14 @@ impl<'a> CheckpointNode<'a> {
     }
 }
 
-/// Lists the elections that have a checkpoint.
+/// Lists the elections that have a checkpoint. Checkpoints that another user has protected are left out, so that they
+/// do not hide the other elections.
 pub(crate) async fn elections(session: &Session, root: &str) -> Result<Vec<ElectionName>> {
     session.catch_up(Operation::Checkpoint).await?;
     let parent = format!("{root}/{CHECKPOINTS}");
     match session.client.list_children(&parent).await {
         Ok(names) => Ok(names.iter().filter_map(|name| ElectionName::new(name).ok()).collect()),
-        Err(zk::Error::NoNode) => Ok(Vec::new()),
+        Err(zk::Error::NoNode | zk::Error::NoAuth) => Ok(Vec::new()),
         Err(error) => Err(failed(root, &parent, error)),
     }
 }

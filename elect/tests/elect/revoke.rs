@@ -308,6 +308,8 @@ async fn a_url_of_another_cluster_ends_no_session(site: Site) -> Result<()> {
     ] {
         forge(&site, "forged", |contents| {
             contents.url.clear();
+            // The owner is alive, so on etcd it would replace its lease during a linger.
+            contents.linger = Duration::ZERO;
             looks_dead(&mut contents.owner);
         })?;
         assert_says(&finish(site.elect(&["revoke", "forged"]).env("ELECT_URL", url)).await?, code, says);
