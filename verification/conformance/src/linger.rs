@@ -5,7 +5,6 @@ use std::time::Duration;
 
 use election_core::{BoxError, Loss, StopReason};
 use election_core::{ElectorExt, LeadershipHandle};
-use futures::future::join_all;
 use tokio::sync::{SetOnce, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -98,8 +97,7 @@ async fn handover(fixture: &dyn Fixture, end: End) -> (Duration, Duration) {
 
 /// Whenever the library ends a leadership whose work has not finished, the successor waits for the linger.
 pub async fn a_successor_waits_for_work_that_was_cut_off(fixture: &dyn Fixture) {
-    let ends = [End::Dropped, End::Closed, End::Stalled, End::LeadDropped, End::WorkerFails];
-    join_all(ends.map(async |end| {
+    for end in [End::Dropped, End::Closed, End::Stalled, End::LeadDropped, End::WorkerFails] {
         let (took, linger) = handover(fixture, end).await;
         // A session that is closed is no longer renewed, so it may expire before a long linger has passed.
         let least = if matches!(end, End::Closed) { linger.min(fixture.ttl() / 2) } else { linger };
@@ -107,8 +105,7 @@ pub async fn a_successor_waits_for_work_that_was_cut_off(fixture: &dyn Fixture) 
             took >= least,
             "{end:?}: the successor led after {took:?}, and the linger is {linger:?}"
         );
-    }))
-    .await;
+    }
 }
 
 /// There is no linger after a resignation, or after work that has returned without a failure.

@@ -543,7 +543,10 @@ pub mod raft {
     /// If the group fails to bootstrap.
     pub async fn paxos_clients(needs: Needs, program: &str) -> ServerFixture<RaftService> {
         static GROUP: Shared<RaftCluster> = Shared::new();
-        let options = RaftOptions::paxos(program).secure();
+        // With the heartbeat of `fast`, members that other tests starve of CPU time depose their proposer. Only a test
+        // that restarts its own group needs a quick takeover.
+        let profile = if needs == Needs::Own { "fast" } else { "default" };
+        let options = RaftOptions::paxos(program).secure().profile(profile);
         let members =
             GROUP.get(needs, async || RaftCluster::start(options).await).await.expect("a Paxos group");
         let ttl = slowed(TTL).min(MAX_TTL);
