@@ -449,7 +449,7 @@ impl Session {
 
     /// Creates `<root>/.sessions` or `<root>/.checkpoints`, and the root if necessary.
     ///
-    /// Whoever may delete in such a znode can delete its children, whatever their own ACLs are. So the znode gets the
+    /// The `delete` permission on such a znode covers its children, regardless of their own ACLs. So the znode gets the
     /// root's ACL, which names the users who share the root, but a process with a login leaves out `world:anyone`.
     pub(crate) async fn create_parent(&self, name: &str) -> Result<(), zk::Error> {
         let mut acls = match self.client.get_acl(&self.root).await {

@@ -21,6 +21,7 @@
 //! - [`Retry`] and [`ServerList`]: when and where to repeat a request.
 //! - [`until_address_moves`]: detects a migration to another server.
 //! - [`lossy_version`]: refuses a server whose version loses acknowledged writes.
+//! - [`is_trusted_host`]: protects an HTTP endpoint on loopback from DNS rebinding.
 //! - [`RequestLimiter`]: bounds the requests in flight, so that campaigns cannot starve renewals.
 //! - [`pad_for_drift`] and [`time_left`]: the allowance for clock drift when waiting for another session to expire.
 //! - [`align_nearest`] and [`align_down`]: sleeps that cost fewer wake-ups.
@@ -42,6 +43,7 @@ mod limiter;
 mod lossy_version;
 pub(crate) mod mailbox;
 pub(crate) mod outage;
+mod rebinding;
 mod record_name;
 mod retry;
 mod revoker;
@@ -74,6 +76,7 @@ pub use leader_record::leader_record;
 pub use limiter::{RequestLimiter, RequestPermit};
 pub use lossy_version::lossy_version;
 pub use mailbox::{MAX_REQUEST_BYTES, Mailbox};
+pub use rebinding::is_trusted_host;
 pub use record_name::{check_record_format, record_id, unknown_format};
 pub use retry::{Retry, ServerList};
 pub use revoker::{Revoke, Revoker};

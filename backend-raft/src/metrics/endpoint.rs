@@ -7,9 +7,10 @@
 use std::collections::VecDeque;
 use std::future::ready;
 use std::io;
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::time::Duration;
 
+use election_core::backend::is_trusted_host;
 use hyper::header::{CONTENT_TYPE, HOST, HeaderValue};
 use hyper::http::uri::Authority;
 use hyper::server::conn::http1;
@@ -72,7 +73,7 @@ pub(super) async fn serve(listener: TcpListener, metrics: PrometheusHandle) {
 async fn answer(stream: TcpStream, metrics: PrometheusHandle, is_loopback: bool) {
     let render = |request: Request<_>| {
         let response = Response::builder().header(CONTENT_TYPE, "text/plain");
-        ready(if is_loopback && !request.headers().get_all(HOST).iter().all(is_local_name) {
+        ready(if is_loopback && !request.headers().get_all(HOST).iter().all(is_trusted) {
             response
                 .status(StatusCode::FORBIDDEN)
                 .body("on loopback, use `localhost` or an IP address\n".into())
@@ -87,10 +88,6 @@ async fn answer(stream: TcpStream, metrics: PrometheusHandle, is_loopback: bool)
     http.serve_connection(TokioIo::new(stream), service_fn(render)).await.ok();
 }
 
-/// Returns whether a `Host` header has a name that no web page can point at this machine, as in DNS rebinding.
-fn is_local_name(header: &HeaderValue) -> bool {
-    Authority::try_from(header.as_bytes()).is_ok_and(|it| {
-        it.host().eq_ignore_ascii_case("localhost")
-            || it.host().trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-    })
+fn is_trusted(header: &HeaderValue) -> bool {
+    Authority::try_from(header.as_bytes()).is_ok_and(|it| is_trusted_host(it.host(), &[]))
 }

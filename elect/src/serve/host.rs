@@ -1,9 +1,6 @@
 //! Protects a server on loopback from DNS rebinding.
-//!
-//! A web page can point its own host name at 127.0.0.1, and the browser then lets the page read our responses. Such a
-//! request still names the page's host in its `Host` header.
 
-use std::{net::IpAddr, sync::Arc};
+use std::sync::Arc;
 
 use axum::{
     extract::{Request, State},
@@ -11,23 +8,19 @@ use axum::{
     middleware::Next,
     response::{IntoResponse, Response},
 };
+use election_core::backend::is_trusted_host;
 
 /// Refuses a request whose `Host` header is neither an IP address, `localhost`, nor one of the `allowed` names. Browsers
 /// always send the header, so a request without it is accepted.
 pub(super) async fn check(State(allowed): State<Arc<[String]>>, request: Request, next: Next) -> Response {
     let mut hosts = request.headers().get_all(header::HOST).iter();
-    if hosts.all(|host| Authority::try_from(host.as_bytes()).is_ok_and(|it| is_allowed(it.host(), &allowed)))
+    if hosts
+        .all(|host| Authority::try_from(host.as_bytes()).is_ok_and(|it| is_trusted_host(it.host(), &allowed)))
     {
         return next.run(request).await;
     }
     let why = "this server does not answer to that host name: use `localhost` or an IP address, or pass `--allow-host NAME`\n";
     (StatusCode::FORBIDDEN, why).into_response()
-}
-
-fn is_allowed(host: &str, allowed: &[String]) -> bool {
-    let mut names = allowed.iter().map(String::as_str).chain(["localhost"]);
-    host.trim_matches(['[', ']']).parse::<IpAddr>().is_ok()
-        || names.any(|name| name.trim_end_matches('.').eq_ignore_ascii_case(host.trim_end_matches('.')))
 }
 
 /// Parses a host name, and discards any port.

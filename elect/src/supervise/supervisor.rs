@@ -224,7 +224,7 @@ impl<'a> Supervisor<'a> {
                 if was_late { "the grace time is over" } else { "stopping the command without a grace time" };
             let helpers = children.main_and_its_children();
             let mut pids = children.signal_all(Signal::KILL);
-            // Log here, because we have just killed the watchdog too. Omit its pid, and that of its guardian.
+            // Log here, because we have just killed the watchdog too. Omit its pid and the guardian's.
             pids.retain(|pid| !helpers.contains(pid));
             if !pids.is_empty() {
                 tracing::warn!(event = "killed", ?pids, "{why}: sent SIGKILL");

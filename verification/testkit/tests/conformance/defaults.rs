@@ -156,7 +156,7 @@ async fn a_volatile_service_elects_but_keeps_no_progress<S: Service>(
     assert_eq!(runs, 1, "the record of the tick is kept");
     let resumes = async |run: Run| {
         drop(run.cursor());
-        assert_safe!(run.check().is_err(), "the work goes on from an empty cursor");
+        assert_safe!(run.check().is_err(), "the work continues from an empty cursor");
         anyhow::Ok(())
     };
     job("resuming")?.run_once(resumes).await.err().context("SAFETY BROKEN: the tick has finished")?;
