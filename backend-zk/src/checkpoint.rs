@@ -5,7 +5,7 @@
 
 use std::sync::OnceLock;
 
-use election_core::backend::{ErrorExt, Mutex};
+use election_core::backend::{ErrorExt, Mutex, should_log};
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
 use zookeeper_client as zk;
 
@@ -182,7 +182,15 @@ pub(crate) async fn elections(session: &Session, root: &str) -> Result<Vec<Elect
     let parent = format!("{root}/{CHECKPOINTS}");
     match session.client.list_children(&parent).await {
         Ok(names) => Ok(names.iter().filter_map(|name| ElectionName::new(name).ok()).collect()),
-        Err(zk::Error::NoNode | zk::Error::NoAuth) => Ok(Vec::new()),
+        Err(zk::Error::NoNode) => Ok(Vec::new()),
+        Err(zk::Error::NoAuth) => {
+            if should_log("protected checkpoints") {
+                tracing::warn!(
+                    "the list of elections may be incomplete, because these credentials may not read {parent}"
+                );
+            }
+            Ok(Vec::new())
+        }
         Err(error) => Err(failed(root, &parent, error)),
     }
 }

@@ -123,10 +123,22 @@ async fn status_lists_the_other_elections_if_one_is_unreadable(site: Site) -> Re
     let bob = election::connect(&site.url().replace("://", "://bob:secret@")).await?.elector(&private)?;
     let leadership = bob.campaign(Candidate::new("bob")?).await?;
     leadership.save_checkpoint("saved").await?;
+    let lists = async |expected: &[&str], warning| {
+        let listed = finish(&site.elect(&["status", "--json"])).await?;
+        let states: Vec<_> = objects(&listed.stdout)?.iter().map(|line| line["state"].clone()).collect();
+        assert_eq!(states, expected, "{listed:?}");
+        listed.assert_logs(0, warning);
+        anyhow::Ok(())
+    };
+    lists(&["elected"], "may be incomplete").await?;
 
-    let listed = finish(&site.elect(&["status", "--json"])).await?;
-    let states: Vec<_> = objects(&listed.stdout)?.iter().map(|line| line["state"].clone()).collect();
-    assert!(listed.code == Some(0) && states == ["elected", "unknown"], "{listed:?}");
+    // The election's name becomes visible once its owner shares the checkpoints' parent znode.
+    let owner = zookeeper_client::Client::connect(&site.service.endpoints()[0]).await?;
+    owner.auth("digest", b"bob:secret").await?;
+    owner
+        .set_acl(&format!("/{}/.checkpoints", site.root), &zookeeper_client::Acls::anyone_all(), None)
+        .await?;
+    lists(&["elected", "unknown"], "cannot read an election").await?;
     assert_eq!(finish(&site.elect(&["status", &private])).await?.code, Some(125));
     Ok(())
 }
