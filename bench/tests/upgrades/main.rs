@@ -10,6 +10,7 @@ use bench::clock;
 use bench::driver_process::Driver;
 use bench::environment::{Environment, Setting};
 use election_conformance::assert_safe;
+use election_core::backend::url::without;
 use election_core::{Candidate, Coordinator, ErrorKind};
 use futures::FutureExt;
 use serde_json::Value;
@@ -37,10 +38,12 @@ async fn start(backend: Backend, servers: usize) -> Result<(Environment, [&'stat
 }
 
 /// Returns the driver arguments for a candidate. An embedded group gets the default timings, because the
-/// benchmarks' timings fail on a busy machine.
+/// benchmarks' timings fail on a busy machine. A driver does not need `accept_data_loss`, which the earlier build may
+/// not know: it saves no checkpoint, and ZooKeeper is a single server.
 fn arguments(environment: &Environment, url: &str, election: &str) -> Vec<String> {
-    let is_timing = |part: &&str| part.starts_with("profile=") || part.starts_with("heartbeat=");
-    let url = url.split('&').filter(|part| !is_timing(part)).collect::<Vec<_>>().join("&");
+    let url = ["profile", "heartbeat", "accept_data_loss"]
+        .iter()
+        .fold(url.to_owned(), |url, name| without(&url, name));
     [environment.setting().backend.name(), "candidate", "--election", election, "--url", &url]
         .map(str::to_owned)
         .into()
@@ -137,6 +140,12 @@ async fn contend(environment: &Environment, [earlier, present]: [&Path; 2]) -> R
     .map(drop)
 }
 
+/// Connects a client of the current build that may use checkpoints, also on Paxos.
+async fn connect(environment: &Environment) -> Result<Coordinator> {
+    let is_paxos = environment.setting().backend == Backend::Paxos;
+    Ok(election::connect(&format!("{}&accept_data_loss={is_paxos}", environment.url()?)).await?)
+}
+
 /// Saves a checkpoint with the current build.
 async fn save(client: &Coordinator) -> Result<()> {
     let attempt = async || {
@@ -156,7 +165,7 @@ async fn save(client: &Coordinator) -> Result<()> {
 /// Checks that a checkpoint saved by the current build survives leaders of the earlier build: first one that
 /// resigns, and then one that is killed.
 async fn keep_a_checkpoint(environment: &Environment, earlier: &Path) -> Result<()> {
-    let client = environment.remote().await?;
+    let client = connect(environment).await?;
     save(&client).await?;
     for is_killed in [false, true] {
         let mut between = Build::start(environment, earlier, SAVING, "between").await?;
@@ -217,7 +226,7 @@ async fn upgrade_a_group_of(backend: Backend) -> Result<()> {
     let mut next = Build::start(&environment, present, "e", "present").await?;
     leader.campaign().await?;
     leader.leads(&mut next, 0, &mut last).await?;
-    let client = environment.remote().await?;
+    let client = connect(&environment).await?;
     save(&client).await?;
     for i in 0..members.len() {
         next.campaign().await?;
