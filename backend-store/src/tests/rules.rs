@@ -50,13 +50,17 @@ fn inject<const N: usize>(process: &Process, name: &'static str, faults: [Fault;
 
 #[tokio::test(start_paused = true)]
 async fn a_session_is_timed_from_the_arrival_of_the_answer() {
-    for phase in 0..10 {
+    for phase in 0..20 {
         let world = World::default();
         let first = world.process().await;
         let old = wins(first.campaign("e")).await;
         sleep(TTL * phase / 50).await;
-        let second = world.process().await;
-        inject(&second, "list", [Fault::Slow(TTL / 9, Duration::ZERO)]);
+        let link = world.link();
+        let mut config = link.config();
+        config.session.timeout = TTL / 2;
+        let second = Process::start(config, link).await;
+        // The delay must exceed the allowances for slewing and drift, which would hide a timer that starts too early.
+        inject(&second, "list", [Fault::Slow(TTL / 5, Duration::ZERO)]);
         let waiting = second.campaign("e");
         cut_after_a_renewal(&first, &old).await;
         assert_follows(&wins(waiting).await, &old);

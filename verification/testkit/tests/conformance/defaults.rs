@@ -1,4 +1,5 @@
-//! Default settings are safe with a clock that is slewed, an address that moves, and a service that can lose data.
+//! Default settings are safe with work that is cut off, a clock that is slewed, an address that moves, and a service that
+//! can lose data.
 
 use std::time::Duration;
 
@@ -50,16 +51,38 @@ async fn lead(coordinator: &Coordinator, election: &str) -> Result<Leadership> {
     until("a leadership", READY_WITHIN, won).await
 }
 
-on!(a_deadline_allows_for_chronys_fastest_slew:
-    on_etcd = etcd::single(Needs::Shared),
-    on_kubernetes = kubernetes::server(Needs::Shared, TTL),
-    on_paxos = raft::paxos_clients(Needs::Shared, PAXOS),
-    on_postgres = postgres::direct(Needs::Shared),
-    on_raft = raft::clients(raft::members(), Needs::Shared, RAFT),
-    on_redis = redis::server(Needs::Shared),
-    #[ignore = "extended: downloads MinIO"] on_s3 = minio::server(Needs::Shared, TTL),
-    on_zk = zk::oldest(Needs::Shared),
-);
+/// Like `on!`, for every backend that has servers.
+macro_rules! on_all {
+    ($test:ident) => {
+        on!($test:
+            on_etcd = etcd::single(Needs::Shared),
+            on_kubernetes = kubernetes::server(Needs::Shared, TTL),
+            on_paxos = raft::paxos_clients(Needs::Shared, PAXOS),
+            on_postgres = postgres::direct(Needs::Shared),
+            on_raft = raft::clients(raft::members(), Needs::Shared, RAFT),
+            on_redis = redis::server(Needs::Shared),
+            #[ignore = "extended: downloads MinIO"] on_s3 = minio::server(Needs::Shared, TTL),
+            on_zk = zk::oldest(Needs::Shared),
+        );
+    };
+}
+
+on_all!(the_linger_is_a_second_and_at_most_a_ttl);
+/// The conformance tests check that a successor waits for the linger, but they shorten it.
+async fn the_linger_is_a_second_and_at_most_a_ttl<S: Service>(
+    start: impl AsyncFn() -> ServerFixture<S>,
+) -> Result<()> {
+    let fixture = start().await;
+    let url = without(&fixture.url(&fixture.authority()), "lock_linger");
+    for (election, url, wanted) in [("default", url.clone(), 1), ("long", url + "&lock_linger=1h", 3600)] {
+        let coordinator = election::connect(&url).await?;
+        let timing = *lead(&coordinator, fixture.election(election).as_str()).await?.timing();
+        assert_eq!(timing.linger, Duration::from_secs(wanted).min(timing.ttl));
+    }
+    Ok(())
+}
+
+on_all!(a_deadline_allows_for_chronys_fastest_slew);
 /// On a clock that chrony slows down by a twelfth, a deadline must still pass before the session can expire.
 async fn a_deadline_allows_for_chronys_fastest_slew<S: Service>(
     start: impl AsyncFn() -> ServerFixture<S>,
