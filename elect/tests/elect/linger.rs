@@ -10,7 +10,7 @@ use rustix::process::Signal;
 
 use crate::{
     cron::once,
-    run::{UNTIL_GO, shell},
+    run::{UNTIL_GO, shell, wrapped},
     supervised::{claiming, send, service},
     support::{ELECT, Running, Site, on_backends},
 };
@@ -30,7 +30,7 @@ async fn handover(site: &Site, is_cron: bool, options: &[&str], end: End) -> Res
     let last = if let End::Script(script) = end { script } else { "" };
     let script = format!("trap 'exit 0' TERM HUP; {UNTIL_GO}; {last}");
     let first = if is_cron { once(site, options, &script) } else { shell(site, options, &script) };
-    let first = Running::started(&first).await?;
+    let first = Running::started(&wrapped(&["--default-signal"], &first)).await?;
     let second = site.standby(&shell(site, &["--id", "b"], "echo replaced")).await?;
     let ended = Instant::now();
     match end {
