@@ -126,9 +126,12 @@ impl World {
         let mut sample = SAMPLE_INTERVAL;
         self.harness(Phase::Invoke);
         let mut phase = 0;
-        let calm = CALM.max(2 * self.shared.settings.session.ttl.as_nanos() as u64 + 1_000 * MILLI);
+        let session = &self.shared.settings.session;
+        let calm = CALM.max(2 * session.ttl.as_nanos() as u64 + 1_000 * MILLI);
+        // A candidate that drops its leadership keeps its record for the linger.
+        let stopped = calm + STOP_TIMEOUT + session.lock_linger.min(session.ttl).as_nanos() as u64;
         loop {
-            let end = self.faults_until() + [0, calm, calm + STOP_TIMEOUT, calm + 2 * STOP_TIMEOUT][phase];
+            let end = self.faults_until() + [0, calm, stopped, stopped + STOP_TIMEOUT][phase];
             let fault = faults.peek().map_or(u64::MAX, |fault| fault.at + self.postponed);
             let (due, next_start) = (self.due(), self.next_start());
             let process = self.machines.iter().filter_map(|it| Some((it.next()?, it.index))).min();
