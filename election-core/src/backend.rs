@@ -35,6 +35,7 @@
 
 mod address_check;
 mod credentials;
+mod dns_rebinding;
 mod drift;
 pub(crate) mod feed;
 pub(crate) mod handle_store;
@@ -43,7 +44,6 @@ mod limiter;
 mod lossy_version;
 pub(crate) mod mailbox;
 pub(crate) mod outage;
-mod rebinding;
 mod record_name;
 mod retry;
 mod revoker;
@@ -69,6 +69,7 @@ pub use address_check::{ProbeResult, log_address_move, until_address_moves};
 #[cfg(feature = "tls")]
 pub use credentials::crypto_provider;
 pub use credentials::{Credentials, Secret, Secrets};
+pub use dns_rebinding::is_trusted_host;
 pub use drift::{pad_for_drift, time_left};
 pub use feed::{LeaderFeed, ReadTicket};
 pub use handle_store::{HandleStore, LockHolder};
@@ -76,7 +77,6 @@ pub use leader_record::leader_record;
 pub use limiter::{RequestLimiter, RequestPermit};
 pub use lossy_version::lossy_version;
 pub use mailbox::{MAX_REQUEST_BYTES, Mailbox};
-pub use rebinding::is_trusted_host;
 pub use record_name::{check_record_format, record_id, unknown_format};
 pub use retry::{Retry, ServerList};
 pub use revoker::{Revoke, Revoker};

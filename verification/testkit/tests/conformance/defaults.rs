@@ -61,7 +61,7 @@ macro_rules! on_all {
             on_postgres = postgres::direct(Needs::Shared),
             on_raft = raft::clients(raft::members(), Needs::Shared, RAFT),
             on_redis = redis::server(Needs::Shared),
-            #[ignore = "extended: downloads MinIO"] on_s3 = minio::server(Needs::Shared, TTL),
+            #[ignore = "extended: runs with the other S3 laws"] on_s3 = minio::server(Needs::Shared, TTL),
             on_zk = zk::oldest(Needs::Shared),
         );
     };
@@ -101,7 +101,7 @@ async fn a_deadline_allows_for_chronys_fastest_slew<S: Service>(
 
 on!(a_leadership_ends_when_the_address_moves_to_another_cluster:
     on_etcd = async { EtcdService::over(Etcd::single().await.unwrap(), slowed(TTL)) },
-    #[ignore = "extended: downloads MinIO"] on_s3 = async { MinioService::over(Minio::start().await.unwrap(), slowed(TTL)) },
+    #[ignore = "extended: runs with the other S3 laws"] on_s3 = async { MinioService::over(Minio::start().await.unwrap(), slowed(TTL)) },
     on_zk = async { ZkService::over(Zk::start(ZkOptions::new().tick(slowed(TTL) / 10)).await.unwrap(), slowed(TTL)) },
 );
 /// The old cluster keeps running, and so does the leader's connection to it. A new process would reach the new cluster.
