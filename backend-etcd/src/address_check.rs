@@ -1,13 +1,15 @@
 //! Detects that a server's address now leads to another cluster, while the old cluster keeps confirming renewals.
 //!
-//! The cluster id is not enough, because a copy of a cluster can have the same id. But only the session's own cluster
-//! knows a lease that it has just granted.
+//! The cluster id is not enough, because a copy of a cluster can have the same id. A copy can even know the session's
+//! lease. But only the session's own cluster receives its renewals, so the lease runs out in the copy.
 
 use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
+use std::time::Duration;
 
 use election_core::backend::{ProbeResult, until_address_moves};
+use election_core::clock::Instant;
 use election_core::{ErrorKind, Operation, Result};
 use etcd_client::{Client, GetOptions, LeaseTimeToLiveResponse};
 
@@ -46,14 +48,19 @@ async fn probe(
     session: &Session,
     timeouts: Timeouts,
 ) -> Result<ProbeResult> {
-    // Holding the lease keeps a renewal from revoking it.
+    let deadline = session.state.valid().map_err(|loss| loss.during(OPERATION))?;
+    // This lease lasts until the deadline, and holding it keeps a renewal from revoking it.
     let lease = session.lease();
     let look_up = |client: &Client| {
-        let (mut client, id) = (client.lease_client(), lease.0);
+        let (mut client, id) = (client.lease_client(), lease.id);
         async move { client.time_to_live(id, None).await }
     };
-    let exists = |response: LeaseTimeToLiveResponse| response.ttl() >= 0;
-    if exists(new.call(OPERATION, timeouts.attempt, look_up).await?) {
+    // etcd rounds the remaining TTL down to seconds, and reports -1 for an unknown lease.
+    let lasts = |response: LeaseTimeToLiveResponse| {
+        u64::try_from(response.ttl())
+            .is_ok_and(|ttl| Instant::now() + Duration::from_secs(ttl + 1) > deadline)
+    };
+    if lasts(new.call(OPERATION, timeouts.attempt, look_up).await?) {
         return Ok(ProbeResult::Same);
     }
     // A deposed etcd leader, or one that lags, answers from its own memory. A read waits until the server has caught up,
@@ -70,7 +77,7 @@ async fn probe(
     // Ask again, and then make sure that the lease has not simply expired.
     let response = new.call(OPERATION, timeouts.attempt, look_up).await?;
     let cluster = header(response.header(), OPERATION)?.cluster_id();
-    if exists(response) || !exists(servers.call(OPERATION, timeouts, look_up).await?) {
+    if lasts(response) || !lasts(servers.call(OPERATION, timeouts, look_up).await?) {
         return Ok(ProbeResult::Same);
     }
     Ok(ProbeResult::New(format!("cluster {cluster:x} at {}", new.name)))

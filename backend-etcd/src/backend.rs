@@ -107,8 +107,8 @@ impl Backend for Etcd {
     async fn send(&self, sessions: &Sessions<Self>, _: &ElectionName, to: &str, request: &str) -> Result<()> {
         let session = sessions.current(Operation::Transfer).await?;
         // Hold the lease until the response arrives, so that a concurrent renewal does not revoke it.
-        let lease = session.lease();
-        mailbox::send(self, lease.0, to, request).await
+        let lease = session.lease_with_room(self, Operation::Transfer).await?;
+        mailbox::send(self, lease.id, to, request).await
     }
 
     async fn service_warning(&self, election: &ElectionName) -> Result<Option<String>> {

@@ -27,10 +27,12 @@ use tokio::time::sleep;
 
 use crate::checkpoint::CheckpointAccess;
 use crate::error;
+use crate::lease::Lease;
 use crate::record::{self, Record};
+use crate::renewal::move_all;
 use crate::requests::{self, Created, Deleted, Position, Predecessor};
 use crate::servers::Timeouts;
-use crate::session::{Key, Lease, Session, move_all};
+use crate::session::{Key, Session};
 use crate::shared::Etcd;
 use crate::watch::{Change, KeyRange, WatchEvent, WatchSpec};
 
@@ -58,7 +60,7 @@ struct Attempts {
     /// Every lease that a create attempt has used, held here so that no renewal revokes it. (A renewal does
     /// not revoke a replaced lease while a clone of its `Arc` exists.) A create whose response was lost may
     /// have attached the record to any of these leases, and revoking that lease would delete the record. The
-    /// list is cleared once the record is registered on the current lease, or is being removed.
+    /// list is cleared once the record is registered, or is being removed.
     held: Vec<Arc<Lease>>,
     /// A create request got no response. It may have been applied, or may still be applied later.
     create_uncertain: bool,
@@ -67,6 +69,17 @@ struct Attempts {
     /// The join has succeeded and none of its requests is still in flight, so the key can be reused once it
     /// has been deleted.
     is_reusable: bool,
+}
+
+impl Attempts {
+    fn release_leases(&mut self) {
+        for lease in std::mem::take(&mut self.held) {
+            // An unanswered create could recreate the key at any time, for as long as its lease exists.
+            if self.create_uncertain {
+                lease.distrust();
+            }
+        }
+    }
 }
 
 impl OwnKey {
@@ -95,15 +108,15 @@ impl OwnKey {
         self.record.get().expect("the join has succeeded")
     }
 
-    /// Returns the current lease, and keeps it from being revoked.
-    fn hold_lease(&self) -> i64 {
-        let lease = self.session.lease();
-        let id = lease.0;
+    /// Returns a lease for the record, and keeps it from being revoked.
+    async fn hold_lease(&self) -> Result<i64> {
+        let lease = self.session.lease_with_room(&self.etcd, Operation::Campaign).await?;
+        let id = lease.id;
         self.attempts.lock().held.push(lease);
-        id
+        Ok(id)
     }
 
-    /// Registers the new record with the session, moving it to the current lease if necessary.
+    /// Registers the new record with the session, moving it to another lease if necessary.
     async fn register(&self, created: Created) -> Result<Joined<(Predecessor, i64)>> {
         let Created { created, version, revision, view, once } = created;
         self.attempts.lock().create_uncertain |= !once;
@@ -112,12 +125,13 @@ impl OwnKey {
         while !self.session.register(record) {
             // A renewal replaced the lease while the request was in flight.
             let records = std::slice::from_ref(record);
-            move_all(&self.etcd.servers, self.session.attempt(), records, self.hold_lease()).await?;
+            move_all(&self.etcd.servers, self.session.attempt(), records, &[self.hold_lease().await?])
+                .await?;
             if record.is_gone() {
                 return Err(error::new(ErrorKind::SessionLost, Operation::Campaign));
             }
         }
-        self.attempts.lock().held = Vec::new();
+        self.attempts.lock().release_leases();
         self.etcd.own_records.watch(record);
         let (revision, ahead) = match view {
             Some(ahead) => (revision, ahead),
@@ -132,7 +146,7 @@ impl OwnKey {
 
     /// Stops renewing and watching the record.
     fn unregister(&self) {
-        self.attempts.lock().held.clear();
+        self.attempts.lock().release_leases();
         if let Some(record) = self.record.get() {
             self.session.unregister(record);
             if record.mark_ended() {
@@ -160,7 +174,13 @@ impl CandidateRecord for OwnKey {
             servers.yield_to_renewal(timeouts.total).await;
         }
         let prefix = record::prefix(&self.etcd.config.root, &self.election);
-        let lease = self.hold_lease();
+        let lease = match self.hold_lease().await {
+            Ok(lease) => lease,
+            Err(error) if error.is_retryable() => {
+                return Continue(servers.retries_exhausted(error, timeouts.total));
+            }
+            Err(error) => return Break(Err(error)),
+        };
         let request = (prefix.as_slice(), self.key.key.as_slice(), self.value.as_ref(), lease);
         let error = match requests::create(servers, Timeouts::once(timeouts.attempt), request).await {
             Ok(created) => return Break(self.register(created).await),
@@ -173,7 +193,7 @@ impl CandidateRecord for OwnKey {
             }
             // The lease is gone. If a renewal has replaced it, retry with the new one; otherwise it expired, or an
             // administrator revoked it.
-            ErrorKind::SessionLost if self.session.lease().0 != lease => return Continue(error),
+            ErrorKind::SessionLost if self.session.may_have_revoked(lease) => return Continue(error),
             ErrorKind::SessionLost => {
                 self.session.state.end(Loss::SessionExpired);
             }
@@ -228,7 +248,7 @@ impl CandidateRecord for OwnKey {
         self.unregister();
         let record = self.record.get();
         // An unanswered create may have been applied, so its key is deleted too. If the create is applied
-        // after this delete, the record is removed when the next renewal revokes the create's lease.
+        // after this delete, the record is removed when the next renewal replaces the create's lease.
         if record.is_none() && !self.attempts.lock().create_uncertain {
             return Break(Ok(()));
         }
@@ -237,8 +257,8 @@ impl CandidateRecord for OwnKey {
         let once = Timeouts::once(timeouts.attempt);
         let deleted = requests::delete(servers, Operation::Resign, once, &self.key.key).await;
         let Attempts { delete_uncertain, is_reusable, .. } = *self.attempts.lock();
-        // This process may have deleted the record indirectly, by revoking its lease. A renewal leaves a
-        // record that is being deleted on the old lease, and then revokes that lease. Closing the session
+        // This process may have deleted the record indirectly, by revoking its lease. A renewal may leave a
+        // record that is being deleted on the old lease, and then revoke that lease. Closing the session
         // also revokes the lease.
         let may_be_revoked =
             || record.is_none_or(|record| self.session.may_have_revoked(record.version().lease));

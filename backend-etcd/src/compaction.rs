@@ -1,5 +1,5 @@
-//! Warns if etcd does not compact its history. Without compaction, session renewals eventually fill etcd's
-//! database.
+//! Warns if etcd does not compact its history. Without compaction, campaigns and checkpoint saves eventually fill
+//! etcd's database.
 //!
 //! etcd reports neither its compaction settings nor the time of a revision. So we count the revisions that can still be
 //! read, and estimate their age from the current write rate. A burst of writes makes the history look older than it is,
@@ -23,7 +23,7 @@ const MIB: i64 = 1 << 20;
 /// extra requests.
 const FIRST_CHECK: Duration = Duration::from_secs(20);
 
-/// The write rate is measured for one TTL, which covers three renewals, but for at most this long.
+/// The write rate is measured for one TTL, but for at most this long.
 const MAX_WINDOW: Duration = Duration::from_secs(20);
 
 /// How many times the revision is read during the measurement window.

@@ -173,13 +173,10 @@ impl Config {
     }
 
     /// Returns the TTL to request, rounded up to whole seconds.
-    pub(crate) fn ttl_seconds(&self) -> i64 {
-        i64::try_from(self.session.ttl.as_nanos().div_ceil(1_000_000_000)).unwrap_or(i64::MAX)
-    }
-
-    /// Returns [`ttl_seconds`](Self::ttl_seconds) as a duration.
     pub(crate) fn requested_ttl(&self) -> Duration {
-        Duration::from_secs(self.ttl_seconds().unsigned_abs())
+        Duration::from_secs(
+            self.session.ttl.as_secs().saturating_add((self.session.ttl.subsec_nanos() > 0).into()),
+        )
     }
 
     /// Returns the session timing for a granted TTL, capped at the requested TTL. A longer granted TTL cannot

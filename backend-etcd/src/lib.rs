@@ -4,10 +4,10 @@
 //! | --- | --- |
 //! | election | the key prefix `<root>/<election>/` |
 //! | record (a candidate's entry in the queue) | a key under that prefix, `<lease in hex>-<nonce>-<candidate id>,m=<mailbox>[,<attributes>]`, with the candidate's value |
-//! | session | the lease that the keys are attached to; each renewal replaces it |
+//! | session | the leases that the keys are attached to, one for every 128 keys |
 //! | leader | the key with the smallest create revision |
 //! | fencing token | that create revision |
-//! | successful renewal, which extends the leader's deadline | a new lease was granted, and the keys were moved to it |
+//! | successful renewal, which extends the leader's deadline | a keep-alive, and then a commit in the Raft term in which the lease was granted; otherwise the keys are moved to a new lease |
 //! | resign | delete the key |
 //! | wait | watch the preceding key; after its deletion, read the queue again if older keys may remain |
 //! | observe | a watch on the prefix, one per election and process |
@@ -20,19 +20,15 @@
 //! `elector("billing")`. This backend ignores other keys under an election's prefix and logs a warning,
 //! whereas Go's candidates wait for such keys to be deleted.
 //!
-//! **Enable etcd's automatic compaction** (`--auto-compaction-retention=10m`). Each renewal rewrites every record,
-//! and etcd keeps old versions until it compacts, which by default it never does. Once its database is full, no
-//! candidate can lead. Keep candidate values short.
+//! **Idle candidates write no revisions**, so they need no compaction. A renewal takes two requests for each lease, and
+//! one entry in etcd's Raft log. It rewrites a lease's keys only in these cases:
 //!
-//! **Thousands of elections** cost each server memory and disk, because every record is rewritten three times per
-//! TTL; a longer TTL costs less. The figures below are calculated for 60-byte keys, not measured.
+//! - It is the session's first renewal, etcd has a new leader, or a request of the renewal has failed.
+//! - A key of the lease is being created or deleted, or was changed by another client.
+//! - The TTL exceeds five minutes.
 //!
-//! - *Memory.* Renewing 128 records adds a 27 KB entry to etcd's Raft log, and a server keeps the last
-//!   `--snapshot-count` + 5,000 entries in memory. With 100,000, the default before etcd 3.6, that is 2.8 GB; with
-//!   `--snapshot-count=10000` it is 0.4 GB.
-//! - *Quota.* The database holds the renewals of up to two retention periods: (135 bytes + value) × records × 6 ×
-//!   retention / TTL. That is 1.1 GB for 10,000 records with values of 20 bytes, a retention of 10 minutes and a TTL of
-//!   5 s. Set `--quota-backend-bytes` (2 GB by default) to twice that size.
+//! Each campaign, resignation and checkpoint save writes one revision. etcd keeps old revisions until it compacts, which
+//! by default it never does, so enable `--auto-compaction-retention=10m` if those are frequent.
 //!
 //! This backend avoids three known problems of Go's `concurrency` package: candidates that stay queued after a failed
 //! call (etcd #21128, #22123), winners whose key is gone (#19597), and leaders that trust keep-alive responses from a
@@ -70,11 +66,13 @@ mod connector;
 mod endpoint;
 mod error;
 mod fence;
+mod lease;
 mod listing;
 mod mailbox;
 mod observe;
 mod own_record_watch;
 mod record;
+mod renewal;
 mod requests;
 mod revoker;
 mod servers;

@@ -1,7 +1,7 @@
 //! Watches our own records, so that a deletion by another client is noticed at once.
 //!
 //! This is best effort. If the stream breaks or the watch is denied, the next renewal notices the deletion, because
-//! it compares every record.
+//! it lists the keys of every lease.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::Arc;

@@ -32,7 +32,7 @@ pub(crate) fn prefix(root: &str, election: &ElectionName) -> Vec<u8> {
     below(root, format_args!("{election}/")).into_bytes()
 }
 
-/// Generates a key that contains the id of the current lease. The key stays the same when renewals change the lease.
+/// Generates a key that contains the id of a lease of the session. The key stays the same when the record changes its lease.
 pub(crate) fn new_key(prefix: &[u8], lease: i64, id: &CandidateId) -> Vec<u8> {
     let nonce = rand::random::<u64>();
     let name = format!("{lease:x}-{nonce:0NONCE_DIGITS$x}-{id}");
@@ -99,7 +99,7 @@ pub(crate) struct Record {
     leader: OnceLock<LeadershipHandle>,
 }
 
-/// The lease and mod revision of a record. Both change with each renewal.
+/// The lease and mod revision of a record. Both change when a renewal moves the record.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Version {
     pub(crate) lease: i64,

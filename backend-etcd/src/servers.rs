@@ -3,7 +3,7 @@
 
 use std::fmt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicI64, AtomicU64, AtomicUsize, Ordering};
 use std::time::Duration;
 
 use election_core::backend::{ErrorExt, RequestLimiter, Retry, ServerList, should_log};
@@ -62,6 +62,13 @@ pub(crate) struct Servers {
     pub(crate) batch: AtomicUsize,
     /// The cluster that every response must come from.
     pub(crate) cluster: ClusterId,
+    /// The Raft term in the latest response.
+    term: AtomicU64,
+    /// The highest revision in any response.
+    revision: AtomicI64,
+    /// Whether one of the servers has turned out to be `etcd grpc-proxy`, which can answer a keep-alive with the response
+    /// to an earlier one.
+    pub(crate) has_grpc_proxy: AtomicBool,
     /// Limits how many candidates join a queue concurrently. Renewals are never limited.
     pub(crate) joins: RequestLimiter,
     /// True while a lease renewal is slow or failing. Other requests then wait, to give the renewal priority.
@@ -90,6 +97,9 @@ impl Servers {
             endpoints: ServerList::new(endpoints),
             batch: AtomicUsize::new(MAX_TXN_OPS),
             cluster: ClusterId::default(),
+            term: 0.into(),
+            revision: 0.into(),
+            has_grpc_proxy: false.into(),
             joins: RequestLimiter::default(),
             renewal_is_late: watch::Sender::new(false),
             removals: RequestLimiter::default(),
@@ -128,7 +138,7 @@ impl Servers {
             let sent = Instant::now();
             let response = self.call_at(index, operation, timeouts.attempt.min(left), request).await;
             let checked =
-                |response: T| self.check_cluster_id(index, response.header(), operation).map(|()| response);
+                |response: T| self.check_header(index, response.header(), operation).map(|()| response);
             let error = match response.and_then(checked) {
                 Err(error) if !error::is_request_error(&error) => error,
                 answered => return Ok(answered),
@@ -153,6 +163,35 @@ impl Servers {
             }
             answered => answered?,
         }
+    }
+
+    /// Checks that a response comes from the right cluster, and notes its term and revision.
+    pub(crate) fn check_header(
+        &self,
+        index: usize,
+        header: Option<&ResponseHeader>,
+        operation: Operation,
+    ) -> Result<()> {
+        let Some(header) = header else { return Ok(()) };
+        self.check_cluster_id(index, header.cluster_id(), operation)?;
+        self.term.store(header.raft_term(), Ordering::Relaxed);
+        self.revision.fetch_max(header.revision(), Ordering::Relaxed);
+        Ok(())
+    }
+
+    /// Returns a Raft term that the cluster has reached, or 0 before the first response.
+    pub(crate) fn term(&self) -> u64 {
+        self.term.load(Ordering::Relaxed)
+    }
+
+    /// Returns the highest revision that the cluster is known to have reached.
+    pub(crate) fn revision(&self) -> i64 {
+        self.revision.load(Ordering::Relaxed)
+    }
+
+    /// Forgets any higher revision, because the cluster may have lost it.
+    pub(crate) fn set_revision(&self, revision: i64) {
+        self.revision.store(revision, Ordering::Relaxed);
     }
 
     /// Waits while a lease renewal is late, to take load off the servers. Call this while holding a permit
@@ -389,13 +428,7 @@ impl ClusterId {
 /// individually. Its responses are still checked, so a replaced cluster is detected.
 impl Servers {
     /// Rejects a response whose cluster id differs from the id in the first response.
-    pub(crate) fn check_cluster_id(
-        &self,
-        index: usize,
-        header: Option<&ResponseHeader>,
-        operation: Operation,
-    ) -> Result<()> {
-        let Some(id) = header.map(ResponseHeader::cluster_id) else { return Ok(()) };
+    fn check_cluster_id(&self, index: usize, id: u64, operation: Operation) -> Result<()> {
         if self.cluster.get() == id {
             return Ok(());
         }

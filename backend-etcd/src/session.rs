@@ -1,45 +1,27 @@
-//! A session: a lease and the records attached to it. A renewal grants a new lease and moves the records to it.
-//!
-//! A successful renewal proves that the records will exist for another TTL. Let `sent` be the time just
-//! before we requested the new lease. The grant is a Raft entry that was committed after `sent`. The etcd
-//! leader at that time, and every later leader, keeps the lease for a full TTL from the grant. A deposed etcd
-//! leader that is still running does not know the lease, and so cannot expire it. A record on that lease
-//! therefore exists until `sent` + TTL, unless it is deleted.
-//!
-//! Failure cases:
-//! - *A request fails after some records were moved.* The remaining records are retried on the same new
-//!   lease, until all are moved or the session's deadline passes. Until then the deadline is not extended and
-//!   no lease is revoked.
-//! - *The outcome of a request is unknown.* It is retried. A move compares the mod revision, so a delayed duplicate
-//!   has no effect.
-//! - *A record was deleted.* The comparison fails and the transaction reports which record is missing. That candidacy
-//!   is deposed, and the others are moved. A record that the user may no longer write is treated the same way.
-//! - *A candidate joins during a renewal.* If its record was created on the old lease, the campaign moves it before
-//!   registering it ([`Session::register`]). The old lease is not revoked before that.
+//! A session: its leases, and the records attached to them. [`renewal`] keeps them alive.
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
-use std::sync::atomic::Ordering::Relaxed;
 use std::time::Duration;
 
 use election_core::backend::{
     ErrorExt, HandleStore, Mutex, Retry, Revoke, SessionService, SessionState, should_log,
 };
-use election_core::clock::{BootClock, Clock, Instant};
+use election_core::clock::{BootClock, Instant};
 use election_core::{CandidateId, ElectionName, Error, ErrorKind, Loss, Operation, Result};
-use etcd_client::{Compare, CompareOp, GetOptions, PutOptions, Txn, TxnOp};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::future::try_join_all;
 use tokio::sync::watch;
-use tokio::time::{sleep, timeout};
+use tokio::time::timeout;
 
 use crate::config::Config;
 use crate::error::{self, BACKEND};
+use crate::lease::{Granted, Lease, RECORDS_PER_LEASE, grant};
 use crate::mailbox::{self, MailboxName};
-use crate::record::{self, Record, Version};
+use crate::record::{self, Record};
+use crate::renewal::{self, Group};
 use crate::revoker::Revoker;
-use crate::servers::{self, Servers, Timeouts};
+use crate::servers::{Servers, Timeouts};
 use crate::shared::Etcd;
 use crate::{address_check, compaction, requests, version};
 
@@ -59,7 +41,7 @@ async fn first_lease(servers: &Servers, config: &Config) -> Result<Granted> {
         if let Some(conflict) = servers.cluster.conflict(Operation::Connect) {
             return Err(conflict);
         }
-        let error = match grant(servers, Operation::Connect, attempt, config.ttl_seconds()).await {
+        let error = match grant(servers, Operation::Connect, attempt, config.requested_ttl()).await {
             Err(error) if error.is_retryable() => error::most_relevant(last, error),
             granted => return granted,
         };
@@ -71,13 +53,15 @@ async fn first_lease(servers: &Servers, config: &Config) -> Result<Granted> {
 impl SessionService for Etcd {
     const BACKEND: &'static str = BACKEND;
 
-    /// Close an unused session instead of renewing it, because each renewal writes to etcd.
+    /// Close an unused session instead of renewing it, because each renewal writes to etcd's log.
     const CLOSES_WHEN_IDLE: bool = true;
 
     type Session = Session;
 
     async fn open(&self) -> Result<Session> {
         let granted = first_lease(&self.servers, &self.config).await?;
+        // The cluster may have been restored or replaced since the previous session.
+        self.servers.set_revision(granted.revision);
         if granted.ttl > self.config.requested_ttl() && should_log("another TTL") {
             tracing::warn!(wanted = ?self.config.session.ttl, granted = ?granted.ttl, "etcd raised the TTL \
                 to the server's minimum: failover will be slower than configured");
@@ -96,7 +80,7 @@ impl SessionService for Etcd {
     }
 
     async fn renew(&self, session: &Session) -> Result<()> {
-        let renewal = async { replace_lease(&self.servers, session, self.config.ttl_seconds()).await };
+        let renewal = renewal::renew(&self.servers, session);
         tokio::pin!(renewal);
         // Moving thousands of records is slow under load. If the renewal takes long, make other requests wait
         // for it.
@@ -161,13 +145,13 @@ impl SessionService for Etcd {
         self.comparison.lock().abort_all();
     }
 
-    /// Returns the id of the current lease, which changes with each renewal.
+    /// Returns the id of the session's first lease, which changes when a renewal replaces that lease.
     fn id(session: &Session) -> String {
-        format!("{:x}", session.lease().0)
+        format!("{:x}", session.lease().id)
     }
 
     fn handle(session: &Session) -> String {
-        session.handle(None)
+        session.handle(&[])
     }
 
     fn set_handle_store(session: &mut Session, store: &HandleStore) {
@@ -198,13 +182,8 @@ impl Drop for ClearOnDrop<'_> {
     }
 }
 
-/// A lease id. After a renewal has replaced a lease, the old lease is not revoked while clones of its `Arc`
-/// exist. A request that uses the lease therefore holds a clone until the response arrives.
-#[derive(Debug)]
-pub(crate) struct Lease(pub(crate) i64);
-
-/// A record's key, owned by one candidacy at a time. The candidate's next campaign on the same lease may
-/// reuse it.
+/// A record's key, owned by one candidacy at a time. The candidate's next campaign may reuse it, until the next
+/// renewal.
 ///
 /// etcd keeps every deleted key in its index until it compacts, which by default it never does, and a range read
 /// scans them all. With a new key per campaign, a busy election would get steadily slower (0.1 µs per earlier
@@ -216,8 +195,6 @@ pub(crate) struct Lease(pub(crate) i64);
 /// deletions that are older than the create revision of the record it watches.
 pub(crate) struct Key {
     pub(crate) key: Vec<u8>,
-    /// The lease whose id is part of the key.
-    lease: i64,
     owner: (ElectionName, CandidateId),
 }
 
@@ -230,19 +207,32 @@ pub struct Session {
     /// The id of the cluster that granted the session's first lease.
     cluster: u64,
     handles: HandleStore,
+    /// Held while a lease is being added for a new key, so that concurrent campaigns add only one.
+    adding: tokio::sync::Mutex<()>,
     inner: Mutex<Inner>,
 }
 
 struct Inner {
     closed: bool,
-    lease: Arc<Lease>,
+    /// The leases that last at least until the session's deadline. There is always at least one.
+    leases: Vec<Arc<Lease>>,
     /// Replaced leases that have not been revoked yet.
     retired: Vec<Arc<Lease>>,
-    /// The registered records, by create revision. Each record is on `lease` or about to be moved there:
-    /// [`Session::register`] and [`Session::switch_lease`] ensure this under one lock.
-    records: BTreeMap<i64, Arc<Record>>,
-    /// Keys that were released for reuse. They all contain the id of the current `lease`.
+    /// When the latest renewal began, or else the session.
+    renewal_began: Instant,
+    /// The registered records and their leases, by create revision. A record on a retired lease is about to be moved.
+    records: BTreeMap<i64, (Arc<Record>, Arc<Lease>)>,
+    /// Keys that were released for reuse since the latest renewal began.
     spare_keys: HashMap<(ElectionName, CandidateId), Vec<u8>>,
+}
+
+fn find(leases: &[Arc<Lease>], id: i64) -> Option<&Arc<Lease>> {
+    leases.iter().find(|lease| lease.id == id)
+}
+
+/// Returns how many records and requests use a lease of the session.
+fn users(lease: &Arc<Lease>) -> usize {
+    Arc::strong_count(lease) - 1
 }
 
 impl AsRef<Arc<SessionState>> for Session {
@@ -252,12 +242,12 @@ impl AsRef<Arc<SessionState>> for Session {
 }
 
 impl Session {
-    pub(crate) fn new(state: Arc<SessionState>, lease: i64, cluster: u64) -> Self {
-        let lease = Arc::new(Lease(lease));
+    pub(crate) fn new(state: Arc<SessionState>, lease: Lease, cluster: u64) -> Self {
         let inner = Inner {
             closed: false,
-            lease,
+            leases: vec![Arc::new(lease)],
             retired: Vec::new(),
+            renewal_began: state.opened(),
             records: BTreeMap::new(),
             spare_keys: HashMap::new(),
         };
@@ -267,16 +257,93 @@ impl Session {
             first_record: watch::Sender::new(0),
             cluster,
             handles: HandleStore::default(),
+            adding: tokio::sync::Mutex::default(),
             inner: Mutex::new(inner),
         }
     }
 
-    /// Returns the current lease.
+    /// Returns the first of the session's leases.
     pub(crate) fn lease(&self) -> Arc<Lease> {
-        self.inner.lock().lease.clone()
+        self.inner.lock().leases[0].clone()
     }
 
-    /// Returns a key for a new candidacy. Reuses the key that this candidate released on the current lease if
+    /// Returns a lease with room for another key, and adds one if necessary.
+    pub(crate) async fn lease_with_room(&self, etcd: &Etcd, operation: Operation) -> Result<Arc<Lease>> {
+        let find = || self.inner.lock().leases.iter().find(|lease| users(lease) < RECORDS_PER_LEASE).cloned();
+        if let Some(lease) = find() {
+            return Ok(lease);
+        }
+        // Boxed, because the future is large and rarely needed.
+        let add = Box::pin(async {
+            let _adding = self.adding.lock().await;
+            loop {
+                match find() {
+                    Some(lease) => return Ok(lease),
+                    None => drop(self.add_leases(&etcd.servers, operation, 1, &[]).await?),
+                }
+            }
+        });
+        let added = timeout(etcd.timeouts().attempt, add).await;
+        added.unwrap_or_else(|_| Err(error::new(ErrorKind::Timeout, operation)))
+    }
+
+    /// Grants `count` leases, retires the leases `replaced`, and returns the new ids.
+    pub(crate) async fn add_leases(
+        &self,
+        servers: &Servers,
+        operation: Operation,
+        count: usize,
+        replaced: &[i64],
+    ) -> Result<Vec<i64>> {
+        let (timing, seen) = (self.state.timing(), servers.revision());
+        let grants = (0..count).map(|_| grant(servers, operation, self.attempt(), timing.ttl));
+        let granted = try_join_all(grants).await?;
+        for granted in &granted {
+            self.leave_if_restored(servers, seen, granted.revision);
+            if granted.ttl < timing.ttl {
+                let why = format!("etcd granted a TTL of {:?} instead of {:?}", granted.ttl, timing.ttl);
+                return Err(error::new(ErrorKind::Unavailable, operation).with_message(why));
+            }
+        }
+        let ids: Vec<i64> = granted.iter().map(|granted| granted.lease.id).collect();
+        // The process may die at any time, and the stored handle must cover every lease that has records.
+        self.handles.store(self.handle(&ids), timing).await;
+        self.switch_leases(granted.into_iter().map(|granted| (granted.lease, granted.sent)), replaced);
+        Ok(ids)
+    }
+
+    /// Adds leases, each with the time at which its grant was sent, and retires the leases `replaced`.
+    fn switch_leases(&self, new: impl IntoIterator<Item = (Lease, Instant)>, replaced: &[i64]) {
+        let inner = &mut *self.inner.lock();
+        for (lease, sent) in new {
+            // A renewal that has begun since the grant does not know this lease, and would promise more than its TTL.
+            let leases = if sent >= inner.renewal_began { &mut inner.leases } else { &mut inner.retired };
+            leases.push(Arc::new(lease));
+        }
+        inner.retired.extend(inner.leases.extract_if(.., |lease| replaced.contains(&lease.id)));
+    }
+
+    /// Gives up all records if the cluster was restored from a backup. `revision` comes from a request that went through
+    /// the Raft log, and `seen` is the highest revision that was known before that request was sent.
+    ///
+    /// Records that preceded ours may then have reappeared, and fencing tokens may be issued a second time.
+    pub(crate) fn leave_if_restored(&self, servers: &Servers, seen: i64, revision: i64) {
+        if revision >= seen {
+            return;
+        }
+        servers.set_revision(revision);
+        let records = std::mem::take(&mut self.inner.lock().records);
+        if !records.is_empty() {
+            tracing::error!(
+                revision,
+                seen,
+                "etcd was restored from a backup or reset: all candidates leave their elections"
+            );
+        }
+        records.values().for_each(|(record, _)| record.mark_gone());
+    }
+
+    /// Returns a key for a new candidacy. Reuses the key that this candidate has released if
     /// the attributes are the same, and otherwise generates a new key. If `attributes` is `None`, the key
     /// omits the mailbox name.
     pub(crate) fn take_key(
@@ -288,44 +355,38 @@ impl Session {
         let prefix = record::prefix(root, &owner.0);
         let fields = attributes.map(|attributes| self.mailbox.fields(attributes)).unwrap_or_default();
         let mut inner = self.inner.lock();
-        let lease = inner.lease.0;
+        let lease = inner.leases[0].id;
         let spare = inner.spare_keys.remove(&owner).filter(|key| record::fields(&prefix, key) == fields);
         let key = spare
             .unwrap_or_else(|| [record::new_key(&prefix, lease, &owner.1), fields.into_bytes()].concat());
-        Key { key, lease, owner }
+        Key { key, owner }
     }
 
     /// Makes a key available for reuse. The caller must have no request for the key in flight, and must not
     /// send any more.
     pub(crate) fn release_key(&self, key: &Key) {
-        let mut inner = self.inner.lock();
-        if key.lease == inner.lease.0 {
-            inner.spare_keys.insert(key.owner.clone(), key.key.clone());
-        }
+        self.inner.lock().spare_keys.insert(key.owner.clone(), key.key.clone());
     }
 
     /// Returns the handle with which another process can revoke the session. It lists the cluster id, all
-    /// leases that may still have records, and `next`, the lease that the records are about to move to.
-    fn handle(&self, next: Option<i64>) -> String {
+    /// leases that may still have records, and `next`, the leases that are about to be added.
+    fn handle(&self, next: &[i64]) -> String {
         let inner = self.inner.lock();
-        let leases = inner.retired.iter().chain([&inner.lease]).map(|lease| lease.0).chain(next);
-        format!("{}: {}", self.cluster, leases.map(|lease| lease.to_string()).collect::<Vec<_>>().join(" "))
+        let leases = inner.retired.iter().chain(&inner.leases).map(|lease| &lease.id).chain(next);
+        format!("{}: {}", self.cluster, leases.map(i64::to_string).collect::<Vec<_>>().join(" "))
     }
 
-    /// Registers a record for renewal, if it is on the current lease. Otherwise returns `false`, and the
-    /// caller must move the record to the current lease and try again. The session's deadline promises that
-    /// every registered record exists until then, so none may be left on an older lease, which expires
-    /// sooner.
+    /// Registers a record for renewal, unless its lease was retired. In that case returns `false`, and the
+    /// caller must move the record to another lease and try again. The session's deadline promises that
+    /// every registered record exists until then, and a retired lease expires sooner.
     pub(crate) fn register(&self, record: &Arc<Record>) -> bool {
         let mut inner = self.inner.lock();
-        let on_current_lease = record.version().lease == inner.lease.0;
-        if on_current_lease {
-            inner.records.insert(record.created, record.clone());
-            if *self.first_record.borrow() == 0 {
-                self.first_record.send_replace(record.created);
-            }
+        let Some(lease) = find(&inner.leases, record.version().lease).cloned() else { return false };
+        inner.records.insert(record.created, (record.clone(), lease));
+        if *self.first_record.borrow() == 0 {
+            self.first_record.send_replace(record.created);
         }
-        on_current_lease
+        true
     }
 
     /// Stops renewing a record that was deleted or is being deleted.
@@ -336,12 +397,12 @@ impl Session {
     /// Returns whether we may have revoked `lease`, and so deleted the records on it.
     pub(crate) fn may_have_revoked(&self, lease: i64) -> bool {
         let inner = self.inner.lock();
-        inner.closed || inner.lease.0 != lease
+        inner.closed || find(&inner.leases, lease).is_none()
     }
 
     /// Returns the registered record with this create revision.
     pub(crate) fn record(&self, created: i64) -> Option<Arc<Record>> {
-        self.inner.lock().records.get(&created).cloned()
+        self.inner.lock().records.get(&created).map(|(record, _)| record.clone())
     }
 
     /// Returns the create revision of the newest record, or 0 if there is none.
@@ -349,225 +410,52 @@ impl Session {
         self.inner.lock().records.last_key_value().map_or(0, |(created, _)| *created)
     }
 
-    /// Makes `lease` the current lease. New records use it, and the caller must move the registered records
-    /// to it.
-    fn switch_lease(&self, lease: i64) {
-        let mut inner = self.inner.lock();
-        let old = std::mem::replace(&mut inner.lease, Arc::new(Lease(lease)));
-        inner.retired.push(old);
+    /// Retires the leases that are no longer needed. Returns the current time, and the leases that a renewal must keep
+    /// alive or replace.
+    pub(crate) fn begin_renewal(&self) -> (Instant, Vec<Group>) {
+        let inner = &mut *self.inner.lock();
+        inner.renewal_began = Instant::now();
         inner.spare_keys = HashMap::new();
+        inner.retired.extend(inner.leases.extract_if(1.., |lease| users(lease) == 0));
+        let mut groups: Vec<Group> = inner.leases.iter().map(|lease| (lease.clone(), Vec::new())).collect();
+        for (record, lease) in inner.records.values() {
+            if let Some((_, records)) = groups.iter_mut().find(|(of, _)| of.id == lease.id) {
+                records.push(record.clone());
+            }
+        }
+        (inner.renewal_began, groups)
     }
 
-    /// Returns the records that are not on the current lease.
-    fn unmoved(&self) -> Vec<Arc<Record>> {
-        let inner = self.inner.lock();
-        let unmoved = |record: &&Arc<Record>| record.version().lease != inner.lease.0;
-        inner.records.values().filter(unmoved).cloned().collect()
+    /// Notes the new leases of the records that have been moved, and returns the records that are still on a retired
+    /// lease.
+    pub(crate) fn unmoved(&self) -> Vec<Arc<Record>> {
+        let inner = &mut *self.inner.lock();
+        let mut unmoved = Vec::new();
+        for (record, lease) in inner.records.values_mut() {
+            match find(&inner.leases, record.version().lease) {
+                Some(current) => lease.clone_from(current),
+                None => unmoved.push(record.clone()),
+            }
+        }
+        unmoved
     }
 
-    /// Removes and returns the replaced leases that are not used by any request in flight. These leases are
-    /// safe to revoke once all records have been moved to the current lease.
-    fn take_revocable(&self) -> Vec<i64> {
-        let mut inner = self.inner.lock();
-        // A reference count of one means that no request uses the lease. No new request can start to use it,
-        // because `lease()` returns only the current lease.
-        let (unused, used) = inner.retired.drain(..).partition(|lease| Arc::strong_count(lease) == 1);
-        inner.retired = used;
-        let unused: Vec<Arc<Lease>> = unused;
-        unused.iter().map(|lease| lease.0).collect()
+    /// Removes and returns the retired leases that no record or request uses. Nothing can start to use such a lease.
+    pub(crate) fn take_revocable(&self) -> Vec<i64> {
+        self.inner.lock().retired.extract_if(.., |lease| users(lease) == 0).map(|lease| lease.id).collect()
     }
 
     /// Marks the session as closed, and returns all its leases for revocation.
     fn close(&self) -> Vec<i64> {
-        let mut inner = self.inner.lock();
+        let inner = &mut *self.inner.lock();
         inner.closed = true;
-        let present = inner.lease.0;
-        inner.retired.drain(..).map(|lease| lease.0).chain([present]).collect()
+        inner.retired.iter().chain(&inner.leases).map(|lease| lease.id).collect()
     }
 
     /// Returns the timeout of one request attempt.
     pub(crate) fn attempt(&self) -> Duration {
         self.state.timing().attempt_timeout
     }
-}
-
-/// A lease that was just granted.
-struct Granted {
-    lease: i64,
-    /// The id of the cluster that granted the lease.
-    cluster: u64,
-    /// The time just before the request was sent. The TTL counts from this instant.
-    sent: Instant,
-    ttl: Duration,
-}
-
-/// Grants a lease. If the response is lost, that lease has no keys and simply expires.
-async fn grant(
-    servers: &Servers,
-    operation: Operation,
-    attempt: Duration,
-    ttl_seconds: i64,
-) -> Result<Granted> {
-    let sent = BootClock.now();
-    let response = requests::grant(servers, operation, Timeouts::once(attempt), ttl_seconds).await?;
-    let cluster = servers::header(response.header(), operation)?.cluster_id();
-    let ttl = Duration::from_secs(response.ttl().unsigned_abs());
-    Ok(Granted { lease: response.id(), cluster, sent, ttl })
-}
-
-/// Renews the session by moving its records to a new lease.
-async fn replace_lease(servers: &Arc<Servers>, session: &Session, ttl_seconds: i64) -> Result<()> {
-    let state = &session.state;
-    let attempt = session.attempt();
-    let granted = grant(servers, Operation::Renew, attempt, ttl_seconds).await?;
-    // Store the new lease in the session's handle before any record moves to it. The process may die at any
-    // time, and the stored handle must cover every lease that has records.
-    session.handles.store(session.handle(Some(granted.lease)), state.timing()).await;
-    session.switch_lease(granted.lease);
-    loop {
-        let unmoved = session.unmoved();
-        if unmoved.is_empty() {
-            break;
-        }
-        if let Err(error) = move_all(servers, attempt, &unmoved, granted.lease).await {
-            // The deadline is not extended. Records that were moved stay on the new lease.
-            if should_log(&error.reason()) {
-                tracing::warn!(%error, records = unmoved.len(), "session renewal failed, retrying: cannot move candidate keys to a new lease");
-            }
-            state.valid().map_err(|loss| loss.during(Operation::Renew))?;
-            if error.kind() == ErrorKind::SessionLost {
-                // The new lease is already gone. The next renewal grants another.
-                return Err(error);
-            }
-            sleep(attempt / 16).await;
-        }
-        for record in unmoved.iter().filter(|record| record.is_gone()) {
-            session.unregister(record);
-        }
-    }
-    // A reconfigured server may grant a shorter TTL than the session assumes. Backdate the renewal by the
-    // difference, so that the deadline matches the granted TTL.
-    let timing = state.timing();
-    let mut as_granted = *timing;
-    as_granted.ttl = granted.ttl;
-    let less = timing.validity().saturating_sub(as_granted.validity());
-    state.prove(granted.sent - less).map_err(|loss| loss.during(Operation::Renew))?;
-    let timeouts = Timeouts { attempt, total: attempt * 4 };
-    let revocation = requests::revoke_all(servers.clone(), timeouts, session.take_revocable());
-    // If this renewal gave up on a leader's record (for lack of permission, for example), that record is
-    // still on the old lease, and revoking the lease deletes it. Delay the revocation, so that the
-    // leader's last action can finish first.
-    let margin = state.handover_delay();
-    tokio::spawn(async move {
-        // Skip a zero-length sleep, which would still cost a wake-up.
-        if !margin.is_zero() {
-            sleep(margin).await;
-        }
-        revocation.await
-    });
-    Ok(())
-}
-
-/// Moves records to a lease, in batches. A record is marked as gone if it was deleted, or if the user has no
-/// permission to write it.
-pub(crate) async fn move_all(
-    servers: &Servers,
-    attempt: Duration,
-    records: &[Arc<Record>],
-    lease: i64,
-) -> Result<()> {
-    let mut batches: Vec<_> = records.chunks(servers.batch.load(Relaxed)).collect();
-    let mut running = FuturesUnordered::new();
-    let mut outcome = Ok(());
-    loop {
-        // Four batches at a time: 10,000 records are 79 batches, which must finish within a third of the TTL.
-        while outcome.is_ok()
-            && running.len() < 4
-            && let Some(batch) = batches.pop()
-        {
-            running.push(async move { (batch, move_batch(servers, attempt, batch, lease).await) });
-        }
-        match running.next().await {
-            None => return outcome,
-            // The transaction was too large, as when the servers run with a lower `--max-txn-ops`. Halve the
-            // batch.
-            Some((batch, Err(error))) if error.kind() == ErrorKind::InvalidConfig && batch.len() > 1 => {
-                let half = batch.len() / 2;
-                servers.batch.fetch_min(half, Relaxed);
-                batches.extend(batch.chunks(half));
-            }
-            // Permission for one election was revoked, which fails the whole batch. Bisect it to find the record.
-            Some((batch, Err(error))) if error::is_key_forbidden(&error) => match batch {
-                // Give up on this record. It stays on the old lease, and is deleted with it.
-                [record] => {
-                    tracing::warn!(%error, election = %record.election, "no permission to renew a candidate's key: \
-                        the candidate leaves the election");
-                    record.mark_gone();
-                }
-                _ => batches.extend(batch.chunks(batch.len() / 2)),
-            },
-            Some((_, moved)) => outcome = outcome.and(moved),
-        }
-    }
-}
-
-/// Tries once to move a batch of records to `lease`. If a comparison fails, updates the records' versions for
-/// the next round.
-async fn move_batch(servers: &Servers, attempt: Duration, batch: &[Arc<Record>], lease: i64) -> Result<()> {
-    let known: Vec<i64> = batch.iter().map(|record| record.version().modified).collect();
-    let compare = |(record, known): (&Arc<Record>, &i64)| {
-        Compare::mod_revision(record.key.as_slice(), CompareOp::Equal, *known)
-    };
-    // Keep the value, even if another client wrote it.
-    let put = PutOptions::new().with_ignore_value().with_lease(lease);
-    let txn = Txn::new()
-        .when(batch.iter().zip(&known).map(compare).collect::<Vec<_>>())
-        .and_then(
-            batch
-                .iter()
-                .map(|record| TxnOp::put(record.key.as_slice(), "", Some(put.clone())))
-                .collect::<Vec<_>>(),
-        )
-        .or_else(
-            batch
-                .iter()
-                .map(|record| TxnOp::get(record.key.as_slice(), Some(GetOptions::new().with_keys_only())))
-                .collect::<Vec<_>>(),
-        );
-    let response =
-        requests::txn(servers, Operation::Renew, Timeouts { attempt, total: attempt * 2 }, txn).await?;
-    if response.succeeded() {
-        let modified = servers::header(response.header(), Operation::Renew)?.revision();
-        for record in batch {
-            record.set_version(Version { lease, modified });
-        }
-        return Ok(());
-    }
-    let ranges = requests::ranges(&response);
-    if ranges.len() != batch.len() {
-        return Err(servers::malformed(Operation::Renew));
-    }
-    for ((record, known), range) in batch.iter().zip(known).zip(&ranges) {
-        match range.kvs().first() {
-            // The record is older than our last write to it, so the cluster was restored from a backup.
-            // Records that preceded ours may have reappeared, and fencing tokens that were issued after the
-            // backup may be issued a second time.
-            Some(kv) if kv.mod_revision() < known => {
-                tracing::error!(
-                    key = %record.key.escape_ascii(), revision = kv.mod_revision(), known,
-                    "etcd was restored from a backup and lost our last write to a candidate's key: the candidate leaves the election"
-                );
-                record.mark_gone();
-            }
-            Some(kv) if kv.create_revision() == record.created => {
-                // From etcd 3.7 on, a keys-only response omits the lease. So treat the record as not moved: the next
-                // round moves it from whichever lease it is on.
-                record.set_version(Version { modified: kv.mod_revision(), ..record.version() });
-            }
-            _ => record.mark_gone(),
-        }
-    }
-    Ok(())
 }
 
 #[cfg(all(test, target_os = "linux"))]

@@ -311,7 +311,7 @@ impl Task {
         self.refused.clear();
         for watch in self.watches.values_mut() {
             // Resume from the current revision, and let the watcher read what it missed. That is one request, whereas
-            // replaying the history could mean hours of renewals.
+            // replaying the history could mean hours of changes.
             watch.next = 0;
             (watch.sink)(WatchEvent::Interrupted);
         }
@@ -412,7 +412,7 @@ impl Task {
 
     /// Delivers a response to its watcher.
     fn dispatch(&mut self, stream: &Stream, response: &WatchResponse) -> Result<()> {
-        self.servers.check_cluster_id(stream.server, response.header(), Operation::Observe)?;
+        self.servers.check_header(stream.server, response.header(), Operation::Observe)?;
         let id = response.watch_id();
         if response.canceled() {
             return self.cancelled(stream, id, response);
@@ -517,6 +517,7 @@ impl Task {
     /// Ends all watches because the server ignores our watch ids. Responses could not be routed: waiters would miss
     /// events, and observers would get those of other elections.
     fn reject_server_ids(&mut self) -> Error {
+        self.servers.has_grpc_proxy.store(true, Ordering::Relaxed);
         let reason = "the server ignores client-assigned watch ids, as `etcd grpc-proxy` and etcd before 3.4 do: \
                       connect directly to etcd 3.4 or later";
         let error =
@@ -679,8 +680,7 @@ mod tests {
         }
     }
 
-    /// Regression test. Every renewal rewrites a leader's record. Replaying all those writes from the
-    /// record's create revision took longer than the heartbeat timeout, so the stream broke again and again.
+    /// Replaying a long history can take longer than the heartbeat timeout, so the stream would break again and again.
     #[tokio::test(flavor = "multi_thread")]
     async fn an_interrupted_watch_does_not_replay_history() {
         let etcd = Etcd::single().await.unwrap();

@@ -8,22 +8,24 @@ mod support;
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use election_conformance::assert_safe;
 use election_core::{ElectorExt, LeadershipHandle};
+use election_etcd::etcd_client::{Client, ConnectOptions};
 use futures::StreamExt;
+use futures::future::try_join_all;
 use futures::stream;
 use testkit::etcd::{Etcd, EtcdOptions};
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
-use crate::support::{candidate, connect, event_where, records, renewed, requests, single, two_leases, win};
+use crate::support::{candidate, connect, event_where, records, renewed, requests, single, three, win};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_elections_on_one_session() -> Result<()> {
-    /// One grant, eight transactions of up to 128 records, and one revocation.
-    const REQUESTS_PER_RENEWAL: f64 = 1.0 + 8.0 + 1.0;
+    /// A keep-alive and a list of keys for each of about eight leases, and one barrier.
+    const REQUESTS_PER_RENEWAL: f64 = 2.0 * 8.0 + 1.0;
     let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=20s&timeout=15s").await?;
     let start = Instant::now();
@@ -42,11 +44,12 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
         tokio::time::sleep(Duration::from_millis(50)).await;
     }
     // The session renews every 6.7 s, so allow for two complete renewals and parts of two more. Holding the
-    // leaderships must not cost a request per election, or open a new stream.
+    // leaderships must not cost a request per election.
     let used = requests(&etcd).await? - before;
     println!("{used} requests in 13 s");
     assert!(used > 0.0 && used <= 5.0 * REQUESTS_PER_RENEWAL, "TIMING: {used} requests in 13 s");
-    two_leases(&etcd).await?;
+    let leases = etcd.admin().await?.leases().await?.len();
+    assert!(leases <= 10, "{leases} leases");
     let start = Instant::now();
     coordinator.close().await?;
     println!("closed in {:?}", start.elapsed());
@@ -56,6 +59,37 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
     );
     records(&etcd, "/election/", 0).await?;
     Ok(())
+}
+
+/// For a user other than root, etcd checks each put against all keys of its lease.
+#[tokio::test(flavor = "multi_thread")]
+async fn an_ordinary_user_keeps_ten_thousand_elections_through_a_change_of_etcds_leader() -> Result<()> {
+    let etcd = three().await?;
+    let admin = etcd.admin().await?;
+    admin.add_user("app", "secret", "/election/").await?;
+    let leader = etcd.leader().await?;
+    admin.enable_auth("secret").await?;
+    let coordinator = connect(&etcd, "user=app&password=secret").await?;
+    let start = Instant::now();
+    let held = try_join_all((0..10_000).map(async |election| {
+        coordinator.elector(&format!("e-{election}"))?.campaign(candidate("w-1")).await
+    }));
+    let held = held.await?;
+    println!("10000 elections won in {:?}", start.elapsed());
+    renewed(&held[0]).await?;
+    let client = async |server: usize| {
+        let root = ConnectOptions::new().with_user("root", "secret");
+        Client::connect([format!("http://{}", etcd.endpoints()[server])], Some(root)).await
+    };
+    let follower = client((leader + 1) % 3).await?.status().await?;
+    client(leader).await?.move_leader(follower.header().context("no header")?.member_id()).await?;
+    renewed(&held[0]).await?;
+    etcd.kill((leader + 1) % 3)?;
+    for _ in 0..2 {
+        renewed(&held[0]).await?;
+    }
+    assert_eq!(held.iter().filter(|leadership| leadership.check().is_ok()).count(), 10_000);
+    Ok(coordinator.close().await?)
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -62,7 +62,7 @@ async fn a_foreign_key_is_logged() -> Result<()> {
     Ok(())
 }
 
-/// The backend estimates the age of etcd's history from the write rate. The only candidate here writes a
+/// The backend estimates the age of etcd's history from the write rate. This test writes a
 /// revision every 2 s, so 7,200 revisions look like four hours of history.
 #[tokio::test(flavor = "multi_thread")]
 async fn missing_compaction_is_reported_before_the_database_is_full() -> Result<()> {
@@ -82,11 +82,18 @@ async fn missing_compaction_is_reported_before_the_database_is_full() -> Result<
         }
         let coordinator = Coordinator::connect(url.parse::<Config>()?).await?;
         let leadership = coordinator.elector("billing")?.campaign(Candidate::new("w-1")?).await?;
-        let warning = coordinator.service_warning("billing").await?;
-        assert_eq!(warning.is_some(), warns, "{stage}: {warning:?}");
-        if warns {
-            log::line(&["WARN", "its quota of 32 MiB in about", "--auto-compaction-retention"]).await?;
-            admin.compact().await?;
+        let check = async {
+            let warning = coordinator.service_warning("billing").await?;
+            assert_eq!(warning.is_some(), warns, "{stage}: {warning:?}");
+            if warns {
+                log::line(&["WARN", "its quota of 32 MiB in about", "--auto-compaction-retention"]).await?;
+                admin.compact().await?;
+            }
+            anyhow::Ok(())
+        };
+        tokio::select! {
+            checked = check => checked?,
+            Err(error) = admin.put_every(Duration::from_secs(2), "tick") => return Err(error),
         }
         leadership.resign().await?;
     }

@@ -25,8 +25,8 @@ proptest! {
         config.session.margin = margin;
         match config.validate() {
             Ok(()) => {
-                let granted = config.ttl_seconds();
-                prop_assert!(Duration::from_secs(granted.unsigned_abs()) >= ttl && granted > 0);
+                let granted = config.requested_ttl();
+                prop_assert!(granted >= ttl && !granted.is_zero());
                 let timing = config.timing(Duration::MAX);
                 let real = timing.validity().as_secs_f64() / (1.0 - drift);
                 prop_assert!(real <= timing.ttl.as_secs_f64() * (1.0 + 1e-9));

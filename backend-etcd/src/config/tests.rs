@@ -6,7 +6,10 @@ use super::*;
 fn the_defaults_are_valid_and_the_ttl_is_rounded_up_to_seconds() {
     Config::default().validate().unwrap();
     for (ttl, seconds) in [("1200ms", 2), ("1ms", 1)] {
-        assert_eq!(format!("etcd://h?ttl={ttl}").parse::<Config>().unwrap().ttl_seconds(), seconds);
+        assert_eq!(
+            format!("etcd://h?ttl={ttl}").parse::<Config>().unwrap().requested_ttl().as_secs(),
+            seconds
+        );
     }
 }
 

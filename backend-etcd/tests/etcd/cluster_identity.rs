@@ -1,11 +1,13 @@
 //! URLs whose servers belong to different clusters, each of which would elect its own leader.
 
+use std::path::Path;
 use std::process::Command;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use anyhow::{Result, bail};
-use election_core::{Coordinator, ErrorKind, Loss};
+use anyhow::{Result, bail, ensure};
+use election_conformance::assert_safe;
+use election_core::{Coordinator, ErrorKind, Leadership, Loss};
 use testkit::WorkDir;
 use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::proxy::{Direction, Proxy};
@@ -14,8 +16,8 @@ use tokio::net::{TcpListener, TcpStream};
 use tokio::task::JoinSet;
 
 use crate::support::{
-    LONG_TIMEOUTS, TIMEOUT, calls, candidate, connect, connect_to, end, event, loss, single, start_with,
-    three, win, within,
+    LONG_TIMEOUTS, TIMEOUT, calls, candidate, connect, connect_to, end, event, loss, proxied, renewed,
+    single, start_with, three, win, within,
 };
 
 /// Starts two separate single-server clusters.
@@ -220,22 +222,60 @@ async fn replacing_the_cluster_behind_an_address_ends_the_session() -> Result<()
     Ok(())
 }
 
+/// Copies the data of a running server.
+fn copy_data(etcd: &Etcd, to: &Path) -> Result<()> {
+    etcd.pause(0)?;
+    ensure!(Command::new("cp").arg("-a").arg(etcd.folder().join("n0")).arg(to).status()?.success());
+    etcd.resume(0)
+}
+
+async fn restore(etcd: &Etcd, backup: &Path) -> Result<()> {
+    let data = etcd.folder().join("n0");
+    etcd.kill(0)?;
+    std::fs::remove_dir_all(&data)?;
+    std::fs::rename(backup, &data)?;
+    etcd.restart(0).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_leader_that_finds_its_record_restored_from_a_backup_stops() -> Result<()> {
+    a_leader_stops_after_losing(async |leadership| leadership.set_value("after the backup").await).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_stops_after_a_restore_that_leaves_its_record_unchanged() -> Result<()> {
+    a_leader_stops_after_losing(async |leadership| leadership.save_checkpoint("after the backup").await).await
+}
+
+async fn a_leader_stops_after_losing(
+    write: impl AsyncFn(&Leadership) -> election_core::Result<()>,
+) -> Result<()> {
     let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=15s").await?;
     let leadership = win(&coordinator, "billing", "leader").await?;
-    let data = etcd.folder().join("n0");
     let backup = etcd.folder().join("backup");
-    etcd.pause(0)?;
-    assert!(Command::new("cp").arg("-a").args([&data, &backup]).status()?.success());
-    etcd.resume(0)?;
-    leadership.set_value("after the backup").await?;
-    etcd.kill(0)?;
-    std::fs::remove_dir_all(&data)?;
-    std::fs::rename(&backup, &data)?;
-    etcd.restart(0).await?;
+    copy_data(&etcd, &backup)?;
+    write(&leadership).await?;
+    restore(&etcd, &backup).await?;
     let loss = loss(&leadership).await?;
     assert_eq!(loss, Loss::Deposed, "TIMING: the server was away until the deadline");
+    Ok(())
+}
+
+/// The copy has the leader's record and lease, so a new candidate there waits until that lease has expired.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leader_stops_before_a_copy_at_its_address_elects_another() -> Result<()> {
+    let (original, folder) = (single().await?, WorkDir::new("copy-")?);
+    let (address, coordinator) = proxied(&original, "ttl=9s").await?;
+    let leadership = win(&coordinator, "billing", "w-1").await?;
+    renewed(&leadership).await?;
+    let data = folder.path().join("n0");
+    copy_data(&original, &data)?;
+    let options =
+        EtcdOptions::new().flag(format!("--data-dir={}", data.display())).flag("--force-new-cluster");
+    let copy = Etcd::start(options).await?;
+    address.redirect(&copy.endpoints()[0]).await?;
+    let _successor = win(&connect(&copy, LONG_TIMEOUTS).await?, "billing", "w-2").await?;
+    assert_safe!(leadership.check().is_err(), "both clusters have a leader");
     Ok(())
 }

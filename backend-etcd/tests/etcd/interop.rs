@@ -27,7 +27,7 @@ async fn etcdctl_elect_and_our_candidates_take_turns() -> Result<()> {
     let yields: Vec<_> =
         coordinator.candidates("billing").await?.iter().map(CandidateStatus::yields).collect();
     assert_eq!(yields, [true, false, true]);
-    // A renewal moves our records to a new lease, which must not elect the `etcdctl` candidate.
+    // The first renewal moves our records to a new lease, which must not elect the `etcdctl` candidate.
     renewed(&first).await?;
     assert!(!theirs.leads_now() && !last.is_finished());
     first.resign().await?;

@@ -1,5 +1,6 @@
 //! Records and leases that another client deletes, and fenced writes.
 
+use std::collections::BTreeSet;
 use std::time::Duration;
 
 use anyhow::Result;
@@ -44,8 +45,10 @@ async fn waiters_whose_lease_is_revoked_fail_and_never_win() -> Result<()> {
     // Start enough waiting candidates to overflow the server's buffer of watch events.
     let elector = other.elector("billing")?;
     let waiters: Vec<_> = (0..300).map(|i| spawn_campaign(&elector, &format!("waiter-{i}"))).collect();
-    let lease = records(&etcd, "/election/billing/", 301).await?[1].session;
-    admin.revoke(lease).await?;
+    let queue = records(&etcd, "/election/billing/", 301).await?;
+    for lease in BTreeSet::from_iter(queue[1..].iter().map(|record| record.session)) {
+        admin.revoke(lease).await?;
+    }
     leader.resign().await?;
     for waiter in waiters {
         let error = within(waiter).await??.expect_err("SAFETY BROKEN: it leads without a record");

@@ -2,28 +2,88 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use election_conformance::assert_safe;
 use election_core::clock::{BootClock, Clock};
 use election_core::{LeaderEvent, Loss};
-use testkit::etcd::EtcdOptions;
+use election_etcd::etcd_client::Client;
+use testkit::etcd::{Etcd, EtcdOptions};
 
 use crate::support::{
-    connect, cycle, event_where, loss, proxied, records, renewed, single, spawn_campaign, start_with,
-    two_leases, win, win_many, within,
+    connect, cycle, event_where, eventually, loss, one_waits, proxied, records, renewed, single,
+    spawn_campaign, start_with, started, three, two_leases, win, win_many, within,
 };
 
-/// A renewal must grant a new lease, because a grant needs a quorum. A keep-alive would prove nothing,
-/// because a deposed etcd leader also answers it.
+/// Returns the lease of the first record in the election `billing`.
+async fn lease(etcd: &Etcd) -> Result<i64> {
+    Ok(etcd.admin().await?.records("/election/billing/").await?[0].session)
+}
+
 #[tokio::test(flavor = "multi_thread")]
-async fn a_renewal_moves_the_record_to_a_new_lease() -> Result<()> {
-    let etcd = single().await?;
+async fn idle_candidates_write_no_revision() -> Result<()> {
+    idle_candidates_write_no_revision_on(single().await?).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn idle_candidates_write_no_revision_on_the_oldest_etcd() -> Result<()> {
+    idle_candidates_write_no_revision_on(start_with(EtcdOptions::new().oldest()).await?).await
+}
+
+async fn idle_candidates_write_no_revision_on(etcd: Etcd) -> Result<()> {
+    let coordinator = connect(&etcd, "ttl=4s").await?;
+    let leadership = win(&coordinator, "billing", "w-1").await?;
+    let _waiter = spawn_campaign(&coordinator.elector("billing")?, "w-2");
+    one_waits(&coordinator).await?;
+    // The first renewal replaces the lease, because the term of its grant is unknown.
+    renewed(&leadership).await?;
+    let (admin, streams) = (etcd.admin().await?, started(&etcd, "Watch").await?);
+    let revision = admin.revision().await?;
+    for _ in 0..2 {
+        renewed(&leadership).await?;
+    }
+    assert_eq!(admin.revision().await?, revision, "TIMING, or a renewal has written a revision");
+    assert_eq!(started(&etcd, "Watch").await?, streams, "TIMING, or the watch stream needs revisions");
+    // etcd's standard alerts count the keep-alive streams that end with an error.
+    let metrics = etcd.metrics(0).await?;
+    let is_ended =
+        |line: &&str| line.starts_with("grpc_server_handled_total") && line.contains("LeaseKeepAlive");
+    let ended: Vec<_> = metrics.lines().filter(is_ended).filter(|line| !line.ends_with(" 0")).collect();
+    assert!(matches!(ended[..], [line] if line.contains("\"OK\"")), "{ended:?}");
+    Ok(())
+}
+
+/// A deposed etcd leader can revoke any lease that it knows, even while its successor receives the keep-alives.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_lease_is_replaced_when_etcd_has_a_new_leader() -> Result<()> {
+    let etcd = three().await?;
     let coordinator = connect(&etcd, "ttl=6s").await?;
     let leadership = win(&coordinator, "billing", "w-1").await?;
-    let before = records(&etcd, "/election/billing/", 1).await?[0].session;
     renewed(&leadership).await?;
-    let after = records(&etcd, "/election/billing/", 1).await?[0].session;
-    assert_ne!(after, before, "SAFETY BROKEN: the deadline has moved without a new lease");
+    let (before, leader) = (lease(&etcd).await?, etcd.leader().await?);
+    // Unlike a crash, a transfer makes no request fail, so only the term reveals it.
+    let client = |server: usize| Client::connect([format!("http://{}", etcd.endpoints()[server])], None);
+    let follower = client((leader + 1) % 3).await?.status().await?;
+    client(leader).await?.move_leader(follower.header().context("no header")?.member_id()).await?;
+    renewed(&leadership).await?;
+    assert_ne!(
+        lease(&etcd).await?,
+        before,
+        "SAFETY BROKEN: the deadline relies on a lease that a deposed leader knows"
+    );
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_leadership_survives_a_full_database() -> Result<()> {
+    let etcd = start_with(EtcdOptions::new().flag("--quota-backend-bytes=1000000")).await?;
+    let coordinator = connect(&etcd, "ttl=4s").await?;
+    let leadership = win(&coordinator, "billing", "w-1").await?;
+    renewed(&leadership).await?;
+    let admin = etcd.admin().await?;
+    eventually("a full database", async || Ok(admin.put("filler", &[0; 200_000]).await.is_err())).await?;
+    for _ in 0..2 {
+        renewed(&leadership).await?;
+    }
     Ok(())
 }
 
@@ -152,7 +212,7 @@ fn work_that_blocks_every_thread_costs_no_leadership() -> Result<()> {
 
 #[tokio::test(flavor = "multi_thread")]
 async fn resignations_during_lease_replacement_are_confirmed() -> Result<()> {
-    // The lease is replaced three times per second. A renewal leaves a record that is being deleted on the
+    // Because its keys keep changing, the lease is replaced three times per second. A renewal leaves a record that is being deleted on the
     // old lease and then revokes that lease, so the revocation races with the resignation.
     let etcd = start_with(EtcdOptions::new().fast()).await?;
     let coordinator = connect(&etcd, "ttl=1s&timeout=5s").await?;

@@ -148,12 +148,16 @@ async fn status_lists_the_other_elections_if_one_is_unreadable(site: Site) -> Re
 async fn status_warns_if_etcd_does_not_compact_its_history() -> Result<()> {
     let etcd = Etcd::start(EtcdOptions::new().flag("--quota-backend-bytes=33554432")).await?;
     let (admin, url) = (etcd.admin().await?, format!("etcd://{}?ttl=6s", etcd.authority()));
-    // At the write rate of one candidate, these revisions look like nine hours of history.
+    // At one write every 2 s, these revisions look like nine hours of history.
     for _ in 0..160 {
         try_join_all((0..100).map(|_| admin.put("key", &[0; 500]))).await?;
     }
     let _leader = election::connect(&url).await?.elector("e")?.campaign(Candidate::default()).await?;
-    finish(&elect(&["status", "--url", &url, "e"])).await?.assert_logs(0, "--auto-compaction-retention");
+    let status = elect(&["status", "--url", &url, "e"]);
+    tokio::select! {
+        ended = finish(&status) => ended?.assert_logs(0, "--auto-compaction-retention"),
+        Err(error) = admin.put_every(std::time::Duration::from_secs(2), "tick") => return Err(error),
+    }
     Ok(())
 }
 

@@ -1,4 +1,4 @@
-//! Model of the etcd backend's candidate queue (`backend-etcd/src/campaign.rs` and `session.rs`).
+//! Model of the etcd backend's candidate queue (`backend-etcd/src/campaign.rs` and `renewal.rs`).
 //!
 //! There are three candidacies, which are checked in one of two scopes:
 //!

@@ -130,6 +130,17 @@ impl EtcdAdmin {
         Ok(())
     }
 
+    /// Writes a revision at each `interval`, as an application would.
+    ///
+    /// # Errors
+    /// If a write fails.
+    pub async fn put_every(&self, interval: std::time::Duration, key: &str) -> Result<!> {
+        loop {
+            tokio::time::sleep(interval).await;
+            self.put(key, b"").await?;
+        }
+    }
+
     /// Deletes one record; true when there was one.
     ///
     /// # Errors
