@@ -6,12 +6,14 @@ use std::sync::atomic::{AtomicI64, Ordering};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{ErrorExt, align_down};
+use election_core::backend::{ErrorExt, align_down, should_log};
 use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use etcd_client::{
-    Error as EtcdError, EventType, KeyValue, WatchFilterType, WatchOptions, WatchRequestSender,
+    Error as EtcdError, EventType, GetOptions, KeyValue, WatchFilterType, WatchOptions, WatchRequestSender,
     WatchResponse, WatchResponseStream,
 };
+use futures::StreamExt;
+use futures::stream::FuturesUnordered;
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep};
 
@@ -341,8 +343,16 @@ impl Task {
         let server = stream.server;
         let opened = Instant::now();
         let mut reconnected = self.servers.reconnected.subscribe();
+        let mut lag_check = FuturesUnordered::new();
         let result = loop {
             tokio::select! {
+                Some(true) = lag_check.next() => {
+                    let why = format!("{} does not keep up with its cluster", self.servers.name(server));
+                    if should_log(&why) {
+                        tracing::warn!("etcd: {why}, watching through another server");
+                    }
+                    break Err(error::new(ErrorKind::Timeout, Operation::Observe).with_source(why));
+                }
                 _ = reconnected.changed() => {
                     break Err(error::new(ErrorKind::Unavailable, Operation::Observe).with_source("the address has moved"));
                 }
@@ -369,10 +379,15 @@ impl Task {
                 () = &mut tick => {
                     tick.set(sleep(align_down(self.heartbeat)));
                     // An idle stream sends no heartbeats, so restart the heartbeat timeout.
-                    if self.is_idle() {
+                    let Some(watch) = self.watches.values().find(|watch| !watch.is_passive) else {
                         stream.reset_heartbeat();
-                    } else if let Err(error) = stream.heartbeat(self.heartbeat) {
+                        continue;
+                    };
+                    if let Err(error) = stream.heartbeat(self.heartbeat) {
                         break Err(error);
+                    }
+                    if self.servers.len() > 1 && lag_check.is_empty() {
+                        lag_check.push(lags(self.servers.clone(), server, self.heartbeat * 2, watch.spec.key.clone()));
                     }
                 }
             }
@@ -525,6 +540,16 @@ impl Task {
         self.refuse_all(&error);
         error
     }
+}
+
+/// Returns whether `server` fails to catch up with its cluster within `patience`. The heartbeats do not show that: a
+/// server whose disk hangs keeps answering them, at its last revision. A linearizable read of `key` waits instead.
+async fn lags(servers: Arc<Servers>, server: usize, patience: Duration, key: Vec<u8>) -> bool {
+    let read = servers.call_at(server, Operation::Observe, patience, |client| {
+        let (mut kv, key) = (client.kv_client(), key.clone());
+        async move { kv.get(key, Some(GetOptions::new().with_count_only())).await }
+    });
+    read.await.is_err_and(|error| error.kind() == ErrorKind::Timeout)
 }
 
 fn denied(reason: String) -> WatchEvent {

@@ -1,5 +1,6 @@
 //! Servers that crash, hang or are unreachable.
 
+use std::process::Command;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
@@ -8,15 +9,17 @@ use anyhow::{Context, Result};
 use election_core::{ElectorExt, ErrorKind, LeaderEvent};
 use election_etcd::etcd_client::Client;
 use testkit::etcd::EtcdOptions;
+use testkit::need::{self, Tool};
+use testkit::process::Process;
 use testkit::proxy::Proxy;
 use tokio::io::{AsyncWriteExt, copy, sink};
 use tokio::net::TcpListener;
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, timeout};
 
 use crate::support::{
-    TIMEOUT, candidate, connect, connect_to, event, event_where, eventually, log, records, renewed, single,
-    spawn_campaign, start_with, three, win, win_many, within,
+    TIMEOUT, candidate, connect, connect_to, event, event_where, eventually, log, records, renewed,
+    sees_leader, single, spawn_campaign, start_with, three, win, win_many, within,
 };
 
 #[tokio::test(flavor = "multi_thread")]
@@ -283,4 +286,36 @@ async fn a_leadership_survives_a_hang_of_any_one_server() -> Result<()> {
         etcd.wait_ready().await?;
     }
     Ok(())
+}
+
+/// The server still answers the watch stream's heartbeats, but applies nothing.
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn waiters_and_observers_leave_a_server_whose_disk_hangs() -> Result<()> {
+    need::require(Tool::Strace)?;
+    let etcd = three().await?;
+    let healthy = etcd.leader().await?;
+    let hung = (healthy + 1) % 3;
+    let [first, second] = [hung, healthy].map(|server| etcd.endpoints()[server].clone());
+    let direct = connect_to(&format!("etcd://{second}?ttl=20s")).await?;
+    let leadership = win(&direct, "billing", "w-1").await?;
+    let url = format!("etcd://{first},{second}?ttl=6s");
+    let (waiting, observing) = tokio::try_join!(connect_to(&url), connect_to(&url))?;
+    let waiter = spawn_campaign(&waiting.elector("billing")?, "w-2");
+    let mut events = observing.elector("billing")?.observe();
+    sees_leader(&mut events, &leadership).await?;
+    let watchers = async || etcd.metric(hung, "etcd_debugging_mvcc_watcher_total").await;
+    eventually("the watches on the first server", async || Ok(watchers().await? == 4.0)).await?;
+
+    let pid = etcd.node(hung).id().context("the server has stopped")?;
+    let mut strace = Command::new("strace");
+    strace.args(["-qqf", "-o/dev/null", "--trace=fdatasync", "--inject=fdatasync:delay_enter=600s"]);
+    let _strace = Process::start(strace.arg(format!("--attach={pid}")), |_| ())?;
+    let client = Client::connect([format!("http://{first}")], None).await?;
+    let write = async || timeout(Duration::from_secs(1), client.kv_client().put("key", "", None)).await;
+    eventually("a write that hangs", async || Ok(write().await.is_err())).await?;
+
+    leadership.resign().await?;
+    let next = within(waiter).await???;
+    sees_leader(&mut events, &next).await
 }

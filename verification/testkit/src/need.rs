@@ -59,6 +59,8 @@ pub enum Tool {
     Dpkg,
     /// tini, with which `elect run` is compared.
     Tini,
+    /// strace, and permission to attach it to a server.
+    Strace,
     /// setcap and namespaces, for a process that `hidepid` hides from its own user.
     HiddenProcesses,
     /// libfaketime, which gives a process a clock of its own.
@@ -106,6 +108,7 @@ impl Tool {
             Self::Cron => "cron in namespaces",
             Self::Dpkg => "dpkg in namespaces",
             Self::Tini => "tini",
+            Self::Strace => "strace as root",
             Self::HiddenProcesses => "setcap in namespaces",
             Self::Faketime => "libfaketime",
             Self::Postgres => "Postgres",
@@ -160,6 +163,7 @@ impl Tool {
             Self::Cron => Self::Namespaces.is_present() && on_path("cron").and(faketime()).is_some(),
             Self::Dpkg => Self::Namespaces.is_present() && on_path("dpkg").and(on_path("strip")).is_some(),
             Self::Tini => on_path("tini").is_some(),
+            Self::Strace => namespaces_allowed() && on_path("strace").is_some(),
             Self::HiddenProcesses => Self::Namespaces.is_present() && on_path("setcap").is_some(),
             Self::Faketime => faketime().is_some(),
             Self::Postgres => postgres().is_some(),

@@ -92,6 +92,8 @@ pub(crate) const BUILD: &[Need] = &[COMPILER, PROTOC];
 /// The distribution's etcd is the oldest that we support. The current release comes from a crate.
 pub(crate) const OLDEST_ETCD: &[Need] = &[Need::program("etcd", &["etcd-server"])];
 
+pub(crate) const STRACE: &[Need] = &[Need::program("strace", &["strace"])];
+
 pub(crate) const ETCDCTL: &[Need] = &[Need::program("etcdctl", &["etcd-client"])];
 
 /// The distribution's, which is the oldest that we support, and the current one.
@@ -230,7 +232,7 @@ pub(crate) fn chaos() -> Vec<Need> {
 
 /// What all the tests need, but for [`CHROMIUM`], which is large.
 pub(crate) fn everything() -> Vec<Need> {
-    let others = [ETCDCTL, CURATOR, CLIENT_GO, PEERS, VALKEY, MINIO, MARIADB].concat();
+    let others = [ETCDCTL, STRACE, CURATOR, CLIENT_GO, PEERS, VALKEY, MINIO, MARIADB].concat();
     [&chaos(), KUBERNETES, PREVIOUS_KUBERNETES, OPENSSL, SYSTEMD, AROUND_ELECT, &others].concat()
 }
 

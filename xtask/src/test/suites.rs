@@ -269,7 +269,7 @@ const COMMANDS: &[(&str, &str)] = &[
 const SERVERS: &[(&str, &[&[Need]])] = &[
     ("election-zk *", &[ZOOKEEPER]),
     ("* lib", &[]),
-    ("election-etcd etcd", &[OLDEST_ETCD, ETCDCTL]),
+    ("election-etcd etcd", &[OLDEST_ETCD, ETCDCTL, STRACE]),
     ("election-raft raft", &[NAMESPACES, OPENSSL, SYSTEMD]),
     ("election-store store", &[REDIS]),
     ("election-postgres *", &[POSTGRES]),
