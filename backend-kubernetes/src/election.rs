@@ -62,6 +62,11 @@ impl View {
         self.restored().checkpoint()
     }
 
+    /// Returns whether the Lease has a checkpoint, or has lost one.
+    pub(crate) fn has_checkpoint(&self) -> bool {
+        self.lease.has_checkpoint() || self.lost.is_some()
+    }
+
     /// Returns a copy of the Lease, with any lost checkpoint put back.
     fn restored(&self) -> ElectionLease {
         let mut lease = ElectionLease::clone(&self.lease);

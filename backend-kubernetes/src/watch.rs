@@ -50,6 +50,8 @@ struct Known {
     users: Users,
     /// Whether the election has been needed since the last sweep.
     is_recent: bool,
+    /// Whether this process has ever taken part in the election or observed it.
+    was_used: bool,
 }
 
 /// A reference count of users. Each user holds a clone.
@@ -95,6 +97,7 @@ impl Elections {
             if !known.users.any() {
                 known.election.mark_stale();
             }
+            known.was_used = true;
             Watched { election: known.election.clone(), _user: known.users.clone() }
         });
         self.added.notify_one();
@@ -130,12 +133,13 @@ impl Elections {
     }
 
     /// Adds a Lease's election to the cache if it is missing, and keeps it there for at least a TTL.
-    fn remember<T>(&self, lease: String, read: impl FnOnce(&Known) -> T) -> T {
+    fn remember<T>(&self, lease: String, read: impl FnOnce(&mut Known) -> T) -> T {
         let mut all = self.known.lock();
         let known = all.entry(lease).or_insert_with_key(|name| Known {
             election: Election::new(name.clone(), self.api.clone(), self.timing),
             users: Users::default(),
             is_recent: true,
+            was_used: false,
         });
         known.is_recent = true;
         read(known)
@@ -152,7 +156,9 @@ impl Elections {
                     || is_watching_namespace && view.lease.holder.is_some()
                     // After a Lease was deleted, new campaigns must wait for its former holder to expire, even if all
                     // campaigns that saw the deletion have ended.
-                    || RawInstant::now() < view.not_before;
+                    || RawInstant::now() < view.not_before
+                    // If the Lease is deleted, this is the copy from which the next campaign restores the checkpoint.
+                    || known.was_used && view.has_checkpoint();
                 std::mem::replace(&mut known.is_recent, is_needed) || is_needed
             });
         }

@@ -137,6 +137,21 @@ async fn a_process_that_has_seen_the_checkpoint_restores_it_after_the_lease_is_d
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_process_still_restores_the_checkpoint_long_after_its_last_campaign() -> Result<()> {
+    let admin = namespace().await?;
+    let coordinator = connect(&admin, "ttl=3s").await?;
+    let leader = lead(&coordinator).await?;
+    leader.save_checkpoint("saved").await?;
+    let (restored, ttl) = (Checkpoint::new("saved", leader.token()).stale_if(true), leader.timing().ttl);
+    leader.resign().await?;
+    // An unused election without a checkpoint is forgotten within three TTLs.
+    tokio::time::sleep(ttl * 7 / 2).await;
+    admin.kubectl(&["delete", "lease", ELECTION]).await?;
+    assert_eq!(lead(&coordinator).await?.load_checkpoint().await?, restored, "{LOST_SAVE}");
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_lease_of_a_later_format_is_refused_and_left_unchanged() -> Result<()> {
     let admin = namespace().await?;
     lead(&connect(&admin, LONG).await?).await?.resign().await?;
