@@ -52,10 +52,11 @@ async fn a_successor_waits_for_a_command_that_was_cut_off(site: Site) -> Result<
         (false, &[], End::Signalled(Signal::KILL), DEFAULT),
         (false, &["--linger", "1500ms"], End::Script("exit 0"), DEFAULT * 3 / 2),
         (true, &["--attempts", "1"], End::Script("kill -KILL $$"), DEFAULT),
+        (true, &[], End::Signalled(Signal::TERM), DEFAULT),
         (true, &[], End::Signalled(Signal::KILL), DEFAULT),
         (true, &["--linger", "1500ms"], End::Signalled(Signal::KILL), DEFAULT * 3 / 2),
     ];
-    for cases in cases.chunks(5) {
+    for cases in cases.chunks(6) {
         try_join_all(cases.iter().map(async |&(is_cron, options, end, linger)| {
             let took = handover(&Site::on(site.backend).await?, is_cron, options, end).await?;
             assert_safe!(

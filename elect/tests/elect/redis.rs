@@ -1,11 +1,11 @@
-//! Tests of `elect` when the Redis generation changes.
+//! Tests of `elect` on a Redis server that can lose its data.
 
 use std::time::Duration;
 
 use anyhow::Result;
 use testkit::redis::{Redis, RedisOptions};
 
-use crate::support::{Running, elect};
+use crate::support::{ELECT, Running, elect, finish};
 
 /// The command survives SIGTERM, so it must still be killed. The `sleep` that its trap starts must not
 /// receive SIGTERM.
@@ -27,5 +27,21 @@ async fn a_new_generation_gives_the_command_its_grace_time_but_a_deleted_record_
             "{event}: {ended:?}"
         );
     }
+    Ok(())
+}
+
+#[tokio::test]
+#[ignore = "extended: exceeds CI's time budget"]
+async fn a_command_gets_no_checkpoint_from_a_stock_redis_but_an_operator_does() -> Result<()> {
+    let server = Redis::start(RedisOptions::new()).await?;
+    server.open("election", Duration::from_secs(15)).await?;
+    let url = format!("redis://{}", server.authority());
+    let run = async |url: &str, arguments: &[&str]| finish(elect(arguments).env("ELECT_URL", url)).await;
+    let (load, save) =
+        (["run", "e", "--", ELECT, "checkpoint"], ["run", "e", "--", ELECT, "checkpoint", "--save=7"]);
+    run(&url, &load).await?.assert_logs(125, "accept_data_loss=yes");
+    run(&url, &save).await?.assert_logs(125, "accept_data_loss=yes");
+    assert_eq!(run(&format!("{url}?accept_data_loss=yes"), &save).await?.code, Some(0));
+    assert_eq!(run(&url, &["checkpoint", "e"]).await?.stdout, "7");
     Ok(())
 }

@@ -1,10 +1,12 @@
 //! The linger: a successor waits for the requests of work that may have been cut off, and for no other work.
 
 use std::future::pending;
+use std::panic::{AssertUnwindSafe, resume_unwind};
 use std::time::Duration;
 
 use election_core::{BoxError, Loss, StopReason};
 use election_core::{ElectorExt, LeadershipHandle};
+use futures::FutureExt;
 use tokio::sync::{SetOnce, oneshot};
 use tokio::time::{Instant, sleep};
 
@@ -25,6 +27,7 @@ enum End {
     WorkerReturns,
     WorkerStops,
     WorkerFails,
+    WorkerPanics,
 }
 
 /// Returns the time from the end of the work to the election of the successor, and the leader's linger.
@@ -60,7 +63,7 @@ async fn handover(fixture: &dyn Fixture, end: End) -> (Duration, Duration) {
                     _ = ended.wait(), if matches!(end, End::LeadDropped) => {}
                 }
             }
-            End::WorkerReturns | End::WorkerStops | End::WorkerFails => {
+            End::WorkerReturns | End::WorkerStops | End::WorkerFails | End::WorkerPanics => {
                 let work = |leadership| {
                     let ended = work(leadership);
                     async move {
@@ -68,11 +71,13 @@ async fn handover(fixture: &dyn Fixture, end: End) -> (Duration, Duration) {
                         match end {
                             End::WorkerReturns => Ok(()),
                             End::WorkerStops => Err(BoxError::from(Loss::Stopped(StopReason::Ended))),
+                            End::WorkerPanics => resume_unwind(Box::new("a bug in the work")),
                             _ => Err(BoxError::from("a request has timed out")),
                         }
                     }
                 };
-                drop(coordinator.worker(election.as_str()).candidate(candidate("a")).run(work).await);
+                let run = coordinator.worker(election.as_str()).candidate(candidate("a")).run(work);
+                drop(AssertUnwindSafe(run).catch_unwind().await);
             }
         }
     };
@@ -97,7 +102,9 @@ async fn handover(fixture: &dyn Fixture, end: End) -> (Duration, Duration) {
 
 /// Whenever the library ends a leadership whose work has not finished, the successor waits for the linger.
 pub async fn a_successor_waits_for_work_that_was_cut_off(fixture: &dyn Fixture) {
-    for end in [End::Dropped, End::Closed, End::Stalled, End::LeadDropped, End::WorkerFails] {
+    for end in
+        [End::Dropped, End::Closed, End::Stalled, End::LeadDropped, End::WorkerFails, End::WorkerPanics]
+    {
         let (took, linger) = handover(fixture, end).await;
         // A session that is closed is no longer renewed, so it may expire before a long linger has passed.
         let least = if matches!(end, End::Closed) { linger.min(fixture.ttl() / 2) } else { linger };

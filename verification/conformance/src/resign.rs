@@ -82,9 +82,9 @@ pub async fn a_stale_resign_spares_the_next_leadership_of_its_process(fixture: &
     assert_safe!(present.token() > stale.token(), "tokens out of order");
     let error = within(HANG_TIMEOUT, "a stale resign", stale.resign()).await.expect_err("it had ended");
     assert_eq!(error.kind(), ErrorKind::NotLeader, "{error}");
-    // A deposed leader requests the removal of its record after the safety margin. Wait for the margin and
+    // A deposed leader requests the removal of its record after the safety margin and the linger. Wait for both and
     // one more round trip, so that a wrong removal would have taken effect.
-    sleep(present.timing().margin + QUIET).await;
+    sleep(present.timing().margin + present.timing().linger + QUIET).await;
     lead(&*process, &fixture.election("after")).await.resign().await.expect("confirmed");
     assert_eq!(present.check().expect("it leads"), present.token());
     assert_eq!(fixture.records(&election).await, 1);
