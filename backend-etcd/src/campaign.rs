@@ -71,17 +71,6 @@ struct Attempts {
     is_reusable: bool,
 }
 
-impl Attempts {
-    fn release_leases(&mut self) {
-        for lease in std::mem::take(&mut self.held) {
-            // An unanswered create could recreate the key at any time, for as long as its lease exists.
-            if self.create_uncertain {
-                lease.distrust();
-            }
-        }
-    }
-}
-
 impl OwnKey {
     pub(crate) fn new(
         etcd: &Arc<Etcd>,
@@ -131,7 +120,13 @@ impl OwnKey {
                 return Err(error::new(ErrorKind::SessionLost, Operation::Campaign));
             }
         }
-        self.attempts.lock().release_leases();
+        let held = std::mem::take(&mut self.attempts.lock().held);
+        if self.attempts.lock().create_uncertain {
+            // If an administrator deleted the record, an unanswered create could bring its key back and so hide the
+            // deletion from the renewals. That create fails once its lease is gone.
+            held.iter().for_each(|lease| lease.distrust());
+        }
+        drop(held);
         self.etcd.own_records.watch(record);
         let (revision, ahead) = match view {
             Some(ahead) => (revision, ahead),
@@ -146,7 +141,7 @@ impl OwnKey {
 
     /// Stops renewing and watching the record.
     fn unregister(&self) {
-        self.attempts.lock().release_leases();
+        self.attempts.lock().held.clear();
         if let Some(record) = self.record.get() {
             self.session.unregister(record);
             if record.mark_ended() {
@@ -248,7 +243,7 @@ impl CandidateRecord for OwnKey {
         self.unregister();
         let record = self.record.get();
         // An unanswered create may have been applied, so its key is deleted too. If the create is applied
-        // after this delete, the record is removed when the next renewal replaces the create's lease.
+        // after this delete, a renewal finds the extra key and replaces its lease.
         if record.is_none() && !self.attempts.lock().create_uncertain {
             return Break(Ok(()));
         }

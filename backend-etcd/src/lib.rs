@@ -4,7 +4,7 @@
 //! | --- | --- |
 //! | election | the key prefix `<root>/<election>/` |
 //! | record (a candidate's entry in the queue) | a key under that prefix, `<lease in hex>-<nonce>-<candidate id>,m=<mailbox>[,<attributes>]`, with the candidate's value |
-//! | session | the leases that the keys are attached to, one for every 128 keys |
+//! | session | the leases that the keys are attached to; each takes about 128 keys |
 //! | leader | the key with the smallest create revision |
 //! | fencing token | that create revision |
 //! | successful renewal, which extends the leader's deadline | a keep-alive, and then a commit in the Raft term in which the lease was granted; otherwise the keys are moved to a new lease |
@@ -24,8 +24,11 @@
 //! one entry in etcd's Raft log. It rewrites a lease's keys only in these cases:
 //!
 //! - It is the session's first renewal, etcd has a new leader, or a request of the renewal has failed.
-//! - A key of the lease is being created or deleted, or was changed by another client.
+//! - A key of the lease is being created or deleted, or was changed by another client, or the process has sent a
+//!   request to step down.
 //! - The TTL exceeds five minutes.
+//!
+//! With several servers in the URL, a process also reads one key at least every 2 s, to notice a server that lags.
 //!
 //! Each campaign, resignation and checkpoint save writes one revision. etcd keeps old revisions until it compacts, which
 //! by default it never does, so enable `--auto-compaction-retention=10m` if those are frequent.

@@ -129,7 +129,7 @@ async fn keep_alive(servers: &Servers, server: usize, attempt: Duration, group: 
 /// show that, because keys are reused.
 async fn barrier(servers: &Servers, server: usize, session: &Session, newest: &Record) -> Result<u64> {
     let (known, seen) = (newest.version().modified, servers.revision());
-    // A delete goes through the log even if the key does not exist, and is allowed even if the database is full.
+    // A delete goes through the log even if the key does not exist, and from 3.4.20 and 3.5.7 on, a full database allows it.
     let txn = Txn::new().and_then([
         TxnOp::delete([newest.key.as_slice(), b"/barrier"].concat(), None),
         TxnOp::get(newest.key.as_slice(), Some(GetOptions::new().with_keys_only())),

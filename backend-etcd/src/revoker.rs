@@ -36,7 +36,7 @@ impl Revoke for Revoker {
     }
 }
 
-/// Parses a session handle into the cluster id and the leases, from oldest to newest.
+/// Parses a session handle into the cluster id and the leases.
 fn parse(handle: &str) -> Result<(u64, Vec<i64>)> {
     let parsed = handle.split_once(": ").and_then(|(cluster, leases)| {
         cluster.parse().ok().zip(leases.split(' ').map(|lease| lease.parse().ok()).collect())

@@ -5,9 +5,7 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use election_core::backend::{
-    ErrorExt, HandleStore, Mutex, Retry, Revoke, SessionService, SessionState, should_log,
-};
+use election_core::backend::{HandleStore, Mutex, Retry, Revoke, SessionService, SessionState, should_log};
 use election_core::clock::{BootClock, Instant};
 use election_core::{CandidateId, ElectionName, Error, ErrorKind, Loss, Operation, Result};
 use futures::future::try_join_all;
@@ -151,7 +149,7 @@ impl SessionService for Etcd {
     }
 
     fn handle(session: &Session) -> String {
-        session.handle(&[])
+        session.handle()
     }
 
     fn set_handle_store(session: &mut Session, store: &HandleStore) {
@@ -216,7 +214,7 @@ struct Inner {
     closed: bool,
     /// The leases that last at least until the session's deadline. There is always at least one.
     leases: Vec<Arc<Lease>>,
-    /// Replaced leases that have not been revoked yet.
+    /// The leases that get no new records, and are revoked once nothing uses them. A new lease also starts here.
     retired: Vec<Arc<Lease>>,
     /// When the latest renewal began, or else the session.
     renewal_began: Instant,
@@ -305,20 +303,26 @@ impl Session {
                 return Err(error::new(ErrorKind::Unavailable, operation).with_message(why));
             }
         }
-        let ids: Vec<i64> = granted.iter().map(|granted| granted.lease.id).collect();
-        // The process may die at any time, and the stored handle must cover every lease that has records.
-        self.handles.store(self.handle(&ids), timing).await;
-        self.switch_leases(granted.into_iter().map(|granted| (granted.lease, granted.sent)), replaced);
-        Ok(ids)
+        // The next session's handle must not be overwritten.
+        self.state.valid().map_err(|loss| loss.during(operation))?;
+        let new: Vec<_> =
+            granted.into_iter().map(|granted| (Arc::new(granted.lease), granted.sent)).collect();
+        // The process may die at any time, so the stored handle must list a lease before the lease has records.
+        self.inner.lock().retired.extend(new.iter().map(|(lease, _)| lease.clone()));
+        self.handles.store(self.handle(), timing).await;
+        self.switch_leases(new.iter().map(|(lease, sent)| (lease.id, *sent)), replaced);
+        Ok(new.iter().map(|(lease, _)| lease.id).collect())
     }
 
-    /// Adds leases, each with the time at which its grant was sent, and retires the leases `replaced`.
-    fn switch_leases(&self, new: impl IntoIterator<Item = (Lease, Instant)>, replaced: &[i64]) {
+    /// Starts to use the `new` leases, each given with the time at which its grant was sent, and retires the leases
+    /// `replaced`.
+    fn switch_leases(&self, new: impl IntoIterator<Item = (i64, Instant)>, replaced: &[i64]) {
         let inner = &mut *self.inner.lock();
-        for (lease, sent) in new {
+        for (id, sent) in new {
             // A renewal that has begun since the grant does not know this lease, and would promise more than its TTL.
-            let leases = if sent >= inner.renewal_began { &mut inner.leases } else { &mut inner.retired };
-            leases.push(Arc::new(lease));
+            if sent >= inner.renewal_began {
+                inner.leases.extend(inner.retired.extract_if(.., |lease| lease.id == id));
+            }
         }
         inner.retired.extend(inner.leases.extract_if(.., |lease| replaced.contains(&lease.id)));
     }
@@ -331,6 +335,8 @@ impl Session {
         if revision >= seen {
             return;
         }
+        // A watch stream may still be connected to the original cluster, and report its revisions.
+        servers.reconnect();
         servers.set_revision(revision);
         let records = std::mem::take(&mut self.inner.lock().records);
         if !records.is_empty() {
@@ -368,12 +374,11 @@ impl Session {
         self.inner.lock().spare_keys.insert(key.owner.clone(), key.key.clone());
     }
 
-    /// Returns the handle with which another process can revoke the session. It lists the cluster id, all
-    /// leases that may still have records, and `next`, the leases that are about to be added.
-    fn handle(&self, next: &[i64]) -> String {
+    /// Returns the handle with which another process can revoke the session: the cluster id, and all leases.
+    fn handle(&self) -> String {
         let inner = self.inner.lock();
-        let leases = inner.retired.iter().chain(&inner.leases).map(|lease| &lease.id).chain(next);
-        format!("{}: {}", self.cluster, leases.map(i64::to_string).collect::<Vec<_>>().join(" "))
+        let leases = inner.retired.iter().chain(&inner.leases).map(|lease| lease.id.to_string());
+        format!("{}: {}", self.cluster, leases.collect::<Vec<_>>().join(" "))
     }
 
     /// Registers a record for renewal, unless its lease was retired. In that case returns `false`, and the

@@ -13,8 +13,9 @@ use etcd_client::{
     WatchResponse, WatchResponseStream,
 };
 use futures::StreamExt;
+use futures::future::select_ok;
 use futures::stream::FuturesUnordered;
-use tokio::sync::mpsc;
+use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::error::{self, NO_USER};
@@ -342,7 +343,7 @@ impl Task {
         tokio::pin!(tick);
         let server = stream.server;
         let opened = Instant::now();
-        let mut reconnected = self.servers.reconnected.subscribe();
+        let mut reconnected = stream.reconnected.clone();
         let mut lag_check = FuturesUnordered::new();
         let result = loop {
             tokio::select! {
@@ -542,14 +543,21 @@ impl Task {
     }
 }
 
-/// Returns whether `server` fails to catch up with its cluster within `patience`. The heartbeats do not show that: a
-/// server whose disk hangs keeps answering them, at its last revision. A linearizable read of `key` waits instead.
+/// Returns whether `server` fails to catch up with its cluster within `patience`, although another server does. The
+/// heartbeats do not show that: a server whose disk hangs keeps answering them, at its last revision. A linearizable read
+/// of `key` waits instead.
 async fn lags(servers: Arc<Servers>, server: usize, patience: Duration, key: Vec<u8>) -> bool {
-    let read = servers.call_at(server, Operation::Observe, patience, |client| {
-        let (mut kv, key) = (client.kv_client(), key.clone());
-        async move { kv.get(key, Some(GetOptions::new().with_count_only())).await }
-    });
-    read.await.is_err_and(|error| error.kind() == ErrorKind::Timeout)
+    let read = |server| {
+        servers.call_at(server, Operation::Observe, patience, |client| {
+            let (mut kv, key) = (client.kv_client(), key.clone());
+            async move { kv.get(key, Some(GetOptions::new().with_count_only())).await }
+        })
+    };
+    if !read(server).await.is_err_and(|error| error.kind() == ErrorKind::Timeout) {
+        return false;
+    }
+    let others = (0..servers.len()).filter(|other| *other != server);
+    select_ok(others.map(|other| Box::pin(read(other)))).await.is_ok()
 }
 
 fn denied(reason: String) -> WatchEvent {
@@ -576,6 +584,8 @@ struct Stream {
     requests: mpsc::UnboundedSender<Request>,
     responses: WatchResponseStream,
     last_response: Instant,
+    /// Changes if the connections have been replaced since this stream began to open.
+    reconnected: watch::Receiver<()>,
 }
 
 impl Stream {
@@ -587,6 +597,7 @@ impl Stream {
         key: &[u8],
         options: WatchOptions,
     ) -> Result<Self> {
+        let reconnected = servers.reconnected.subscribe();
         let opened = servers
             .call_at(server, Operation::Observe, timeouts, |client| {
                 let mut client = client.watch_client().max_decoding_message_size(MAX_RESPONSE_BYTES);
@@ -598,7 +609,7 @@ impl Stream {
         let (sender, responses) = opened.inspect_err(|_| servers.fail_over(server))?.split();
         let (requests, queue) = mpsc::unbounded_channel();
         tokio::spawn(send(sender, queue));
-        Ok(Self { server, requests, responses, last_response: Instant::now() })
+        Ok(Self { server, requests, responses, last_response: Instant::now(), reconnected })
     }
 
     /// Sends a progress request as a heartbeat. Fails if the last two were not answered.

@@ -28,7 +28,7 @@ use crate::worker::handle::Worker;
 /// The connection and session shared by the electors of one process.
 ///
 /// One session serves any number of elections and candidacies. The cost of renewing the session does not
-/// depend on their number, except on etcd, where it takes two requests for every 128 candidacies. When the
+/// depend on their number, except on etcd, where it takes two requests for each lease of about 128 candidacies. When the
 /// session expires, the coordinator opens a new session for later campaigns.
 ///
 /// Sessions are renewed on a [dedicated thread](crate::backend::runtime). Blocking the application's runtime
@@ -335,6 +335,7 @@ impl Coordinator {
     }
 
     /// Returns the id of the current session, as the service's own tools show it, or `None` while there is no session.
+    /// On etcd, this is the first of the session's leases.
     #[must_use]
     pub fn session_id(&self) -> Option<String> {
         Some(self.driver.session()?.0)

@@ -175,8 +175,10 @@ fn session() -> Session {
     Session::new(state, Lease::untrusted(1), 1)
 }
 
-fn replace_first_lease(session: &Session) {
-    session.switch_leases([(Lease::untrusted(2), Instant::now())], &[1]);
+/// Adds the lease 2, whose grant was sent at `sent`.
+fn add_lease(session: &Session, sent: Instant, replaced: &[i64]) {
+    session.inner.lock().retired.push(Arc::new(Lease::untrusted(2)));
+    session.switch_leases([(2, sent)], replaced);
 }
 
 fn record(created: i64, lease: i64) -> Arc<Record> {
@@ -189,7 +191,7 @@ fn a_record_on_a_retired_lease_is_not_registered() {
     let session = session();
     let early = record(5, 1);
     assert!(session.register(&early));
-    replace_first_lease(&session);
+    add_lease(&session, Instant::now(), &[1]);
     let late = record(6, 1);
     assert!(!session.register(&late));
     assert_eq!(session.unmoved().len(), 1);
@@ -204,7 +206,7 @@ fn a_record_on_a_retired_lease_is_not_registered() {
 fn a_retired_lease_is_revocable_only_when_no_request_uses_it() {
     let session = session();
     let in_flight = session.lease();
-    replace_first_lease(&session);
+    add_lease(&session, Instant::now(), &[1]);
     assert!(session.take_revocable().is_empty());
     drop(in_flight);
     assert_eq!(session.take_revocable(), [1]);
@@ -225,7 +227,7 @@ async fn the_session_file_has_the_new_lease_before_records_move_to_it() {
     let stored = election_core::session_file::Contents::read(&path).unwrap().session;
     assert_eq!(
         stored,
-        format!("{}: {old} {}", fixture.session.cluster, fixture.leases_of_records().await[0])
+        format!("{}: {} {old}", fixture.session.cluster, fixture.leases_of_records().await[0])
     );
     let revoker = crate::revoker::Revoker { servers: fixture.servers.clone(), timeout: TTL };
     election_core::backend::Revoke::end(&revoker, &stored).await.unwrap();
@@ -255,7 +257,7 @@ fn a_key_has_one_user_at_a_time_and_names_lease_and_candidate() {
     assert!(session.take_key("/election", name("billing", "a"), None).key.ends_with(b"-a"), "no mailbox");
     session.release_key(&again);
     session.begin_renewal();
-    replace_first_lease(&session);
+    add_lease(&session, Instant::now(), &[1]);
     assert!(take("billing", "a").key.starts_with(b"/election/billing/2-"), "another lease");
 }
 
@@ -264,7 +266,7 @@ fn a_lease_that_was_granted_before_a_renewal_began_is_not_added() {
     let session = session();
     let sent = Instant::now() - Duration::from_millis(1);
     session.begin_renewal();
-    session.switch_leases([(Lease::untrusted(2), sent)], &[]);
+    add_lease(&session, sent, &[]);
     assert_safe!(!session.register(&record(5, 2)), "the renewal does not cover this lease");
     assert_eq!(session.take_revocable(), [2]);
 }

@@ -81,6 +81,7 @@ async fn a_leadership_survives_a_full_database() -> Result<()> {
     renewed(&leadership).await?;
     let admin = etcd.admin().await?;
     eventually("a full database", async || Ok(admin.put("filler", &[0; 200_000]).await.is_err())).await?;
+    win(&coordinator, "other", "w-1").await.expect_err("the database is full");
     for _ in 0..2 {
         renewed(&leadership).await?;
     }

@@ -310,7 +310,9 @@ async fn waiters_and_observers_leave_a_server_whose_disk_hangs() -> Result<()> {
     let pid = etcd.node(hung).id().context("the server has stopped")?;
     let mut strace = Command::new("strace");
     strace.args(["-qqf", "-o/dev/null", "--trace=fdatasync", "--inject=fdatasync:delay_enter=600s"]);
-    let _strace = Process::start(strace.arg(format!("--attach={pid}")), |_| ())?;
+    // Delay only the Raft log. If the database hung too, so would the heartbeats.
+    let log = etcd.folder().join(format!("n{hung}/member/wal/{0:016}-{0:016}.wal", 0));
+    let _strace = Process::start(strace.arg("-P").arg(log).arg(format!("--attach={pid}")), |_| ())?;
     let client = Client::connect([format!("http://{first}")], None).await?;
     let write = async || timeout(Duration::from_secs(1), client.kv_client().put("key", "", None)).await;
     eventually("a write that hangs", async || Ok(write().await.is_err())).await?;

@@ -17,7 +17,7 @@
 //! | action | code |
 //! | --- | --- |
 //! | `Campaign`, `Create`, `Joined` | send the create transaction; etcd applies it; handle the response |
-//! | `TimesOut`, `GivesUp` | the response is lost: retry, or give up and remove the key. The next renewal replaces the lease |
+//! | `TimesOut`, `GivesUp` | the response is lost: retry, or give up and remove the key |
 //! | `SeesEnd`, `Read` | the watch reports the predecessor's deletion; read the queue |
 //! | `Cancel`, `Resign`, `Delete` | drop the campaign or the leadership; etcd applies the removal of the key |
 //! | `Swap`, `Move`, `Prove`, `OldLeaseEnds` | replace the lease and move the keys to it; the old lease is revoked or expires |
@@ -41,7 +41,7 @@ enum Variant {
     TrustsPredecessor,
     /// A dropped campaign forgets its request in flight.
     CancelLeaves,
-    /// The lease is not replaced after a request with an unknown outcome.
+    /// A renewal keeps a lease that has an extra key.
     KeepsLease,
     /// A record that was created on the old lease is not moved.
     NoSettle,
@@ -123,7 +123,6 @@ struct State {
     exists: [bool; N],
     swap: Swapping,
     old_lease: bool,
-    outdated: bool,
     lapses: u8,
     revoked: bool,
     retried: bool,
@@ -225,7 +224,6 @@ impl State {
         let rests = |c: usize| self.is_queued(c) || matches!(self.phases[c], Phase::Idle | Phase::Over);
         (0..N).all(|c| self.still(c) && rests(c))
             && self.live == self.exists
-            && !self.outdated
             && (self.swap == Swapping::NotYet || !self.old_lease)
     }
 
@@ -299,7 +297,7 @@ impl EtcdQueue {
     }
 
     fn joined(&self, state: &mut State, c: usize) -> Option<()> {
-        let Phase::Joining { kept, uncertain } = state.phases[c] else { return None };
+        let Phase::Joining { kept, .. } = state.phases[c] else { return None };
         let answer = std::mem::replace(&mut state.answers[c], Answer::None);
         let (ahead, first) = match answer {
             Answer::None => return None,
@@ -315,7 +313,6 @@ impl EtcdQueue {
             Answer::Created { ahead, first } => (ahead, first),
             Answer::Existed => (None, false),
         };
-        state.outdated |= uncertain && self.0 != Variant::KeepsLease;
         if state.records[c].lease != state.present_lease(c) && self.0 != Variant::NoSettle {
             if !state.has_record(c) {
                 state.phases[c] = Phase::Over;
@@ -414,7 +411,6 @@ impl EtcdQueue {
                 // `late` holds only one create, so assume that the other attempt was lost or has already been applied.
                 state.late[c] = state.late[c].or(state.asked[c]);
                 state.asked[c] = None;
-                state.outdated |= self.0 != Variant::KeepsLease;
                 state.leave(c);
             }
             _ => return None,
@@ -474,6 +470,13 @@ impl EtcdQueue {
         Some(())
     }
 
+    /// Returns whether the next renewal lists the key of `c`, and so replaces its lease if the key is no record. The
+    /// model replaces only the lease of session 0.
+    fn renewal_finds(&self, state: &State, c: usize) -> bool {
+        let is_listed = state.session[c] == 0 && state.records[c].lease == state.present_lease(c);
+        is_listed && self.1 == Scope::Together && self.0 != Variant::KeepsLease
+    }
+
     /// The actions on a session: lease replacement, deadline and expiry.
     fn session(&self, state: &mut State, action: Action) -> Option<()> {
         match action {
@@ -482,7 +485,6 @@ impl EtcdQueue {
                     return None;
                 }
                 state.swap = Swapping::Moving;
-                state.outdated = false;
                 for c in [0, 3] {
                     let moved = state.session[c] == 0 && state.is_queued(c);
                     state.moves[c] = moved.then_some(state.records[c].created);
@@ -518,7 +520,6 @@ impl EtcdQueue {
             Action::Lapse(s) if state.live[s] && !state.exists[s] => state.live[s] = false,
             Action::Expire(s) if state.exists[s] && !state.live[s] => {
                 state.exists[s] = false;
-                state.outdated &= s != 0;
                 state.end(|state, c| state.session[c] as usize == s);
                 state.old_lease &= s != 0;
             }
@@ -535,7 +536,6 @@ impl EtcdQueue {
                 }
                 state.revoked = true;
                 state.exists[c] = false;
-                state.outdated &= c != 0;
                 state.old_lease &= c != 0;
                 state.end(|state, other| state.session[other] as usize == c);
             }
@@ -564,7 +564,6 @@ impl Model for EtcdQueue {
             exists: [true; N],
             swap: Swapping::NotYet,
             old_lease: true,
-            outdated: false,
             lapses: 0,
             revoked: false,
             retried: false,
@@ -619,8 +618,9 @@ impl Model for EtcdQueue {
         let mut properties = vec![
             Property::always(S1, |_: &Self, state: &State| (0..N).filter(|c| state.claims(*c)).count() <= 1),
             Property::always("S2: tokens increase", |_: &Self, state: &State| !state.token_reused),
-            Property::always(L3, |_: &Self, state: &State| {
-                !state.quiet() || (0..N).all(|c| !state.has_record(c) || state.is_queued(c))
+            Property::always(L3, |model: &Self, state: &State| {
+                let is_stray = |c| state.has_record(c) && !state.is_queued(c);
+                !state.quiet() || (0..N).all(|c| !is_stray(c) || model.renewal_finds(state, c))
             }),
             Property::always(L5, |_: &Self, state: &State| {
                 let first = |c| state.has_record(c) && state.ahead(c, state.revision).1 == 0;
@@ -676,8 +676,8 @@ fn naive_queues_are_caught() {
     apart("etcd, elected as soon as the predecessor is gone", Variant::TrustsPredecessor, S1);
     apart("etcd, a request left behind on cancel", Variant::CancelLeaves, L3);
     let together = |name, variant, property| breaks(name, EtcdQueue(variant, Scope::Together), property);
-    together("etcd, no new lease after a lost answer", Variant::KeepsLease, L3);
+    together("etcd, a lease with an extra key kept", Variant::KeepsLease, L3);
     together("etcd, joined on the old lease", Variant::NoSettle, L5);
-    together("etcd, unguarded move", Variant::UnguardedMove, L3);
+    together("etcd, unguarded move", Variant::UnguardedMove, L5);
     together("etcd, a reused key", Variant::KeyUsedAgain, L5);
 }

@@ -66,7 +66,7 @@ fn zookeeper_3_8_0_shows_observers_a_stale_leader() -> Result<()> {
 }
 
 /// No mutant: the leader of an etcd 3.5.16 cluster was paused and deposed. On resuming, it revoked a lease that its
-/// successor had kept alive and whose record had been compared. This is why every renewal replaces the lease.
+/// successor had kept alive and whose record had been compared. This is why a lease is replaced in each new term.
 #[test]
 fn a_deposed_etcd_leader_revokes_a_live_lease() -> Result<()> {
     let report = check_recorded("etcd-3.5.16-revokes")?;
