@@ -193,6 +193,8 @@ impl Drop for ClearOnDrop<'_> {
 /// deletions that are older than the create revision of the record it watches.
 pub(crate) struct Key {
     pub(crate) key: Vec<u8>,
+    /// The session's `renewal_began` when the key was taken. Only the keys of short candidacies are worth keeping.
+    renewal: Instant,
     owner: (ElectionName, CandidateId),
 }
 
@@ -365,13 +367,16 @@ impl Session {
         let spare = inner.spare_keys.remove(&owner).filter(|key| record::fields(&prefix, key) == fields);
         let key = spare
             .unwrap_or_else(|| [record::new_key(&prefix, lease, &owner.1), fields.into_bytes()].concat());
-        Key { key, owner }
+        Key { key, renewal: inner.renewal_began, owner }
     }
 
     /// Makes a key available for reuse. The caller must have no request for the key in flight, and must not
     /// send any more.
     pub(crate) fn release_key(&self, key: &Key) {
-        self.inner.lock().spare_keys.insert(key.owner.clone(), key.key.clone());
+        let mut inner = self.inner.lock();
+        if key.renewal == inner.renewal_began {
+            inner.spare_keys.insert(key.owner.clone(), key.key.clone());
+        }
     }
 
     /// Returns the handle with which another process can revoke the session: the cluster id, and all leases.

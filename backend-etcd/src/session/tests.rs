@@ -255,9 +255,11 @@ fn a_key_has_one_user_at_a_time_and_names_lease_and_candidate() {
     );
     session.release_key(&again);
     assert!(session.take_key("/election", name("billing", "a"), None).key.ends_with(b"-a"), "no mailbox");
+    // Release one key before a renewal, and one after.
     session.release_key(&again);
     session.begin_renewal();
     add_lease(&session, Instant::now(), &[1]);
+    session.release_key(&second);
     assert!(take("billing", "a").key.starts_with(b"/election/billing/2-"), "another lease");
 }
 
