@@ -286,7 +286,7 @@ impl Service for EtcdService {
     }
 
     async fn end_session(&self, session: i64) -> Result<()> {
-        self.ask(async |admin| admin.revoke(session).await).await
+        self.ask(async |admin| admin.end_session(session).await).await
     }
 
     async fn compact(&self) -> Result<()> {

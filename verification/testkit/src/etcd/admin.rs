@@ -4,8 +4,8 @@ use std::{fs, time::Duration};
 
 use anyhow::{Context, Result, anyhow};
 use etcd_client::{
-    Certificate, Client, CompactionOptions, ConnectOptions, DeleteOptions, GetOptions, Identity, Permission,
-    SortOrder, SortTarget, TlsOptions,
+    Certificate, Client, CompactionOptions, ConnectOptions, DeleteOptions, GetOptions, Identity,
+    LeaseTimeToLiveOptions, Permission, SortOrder, SortTarget, TlsOptions,
 };
 use tokio::time::timeout;
 
@@ -165,6 +165,29 @@ impl EtcdAdmin {
     pub async fn leases(&self) -> Result<Vec<i64>> {
         let answer = self.client.lease_client().leases().await?;
         Ok(answer.leases().iter().map(etcd_client::LeaseStatus::id).collect())
+    }
+
+    /// Revokes `lease`, and the other leases of its session, whose keys name the same mailbox.
+    ///
+    /// # Errors
+    /// When the server refuses.
+    pub async fn end_session(&self, lease: i64) -> Result<()> {
+        let mailbox = async |lease| {
+            let options = LeaseTimeToLiveOptions::new().with_keys();
+            let listed = self.client.lease_client().time_to_live(lease, Some(options)).await?;
+            let name =
+                |key: &Vec<u8>| Some(str::from_utf8(key).ok()?.split_once(",m=")?.1.get(..8)?.to_owned());
+            anyhow::Ok(listed.keys().iter().find_map(name))
+        };
+        let own = mailbox(lease).await?;
+        self.revoke(lease).await?;
+        for other in self.leases().await? {
+            if own.is_some() && mailbox(other).await? == own {
+                // The session may just have revoked this lease itself.
+                self.revoke(other).await.ok();
+            }
+        }
+        Ok(())
     }
 
     /// Revokes a lease, and with it every record it holds.
