@@ -305,19 +305,20 @@ impl Run {
     /// tick resumes from that tick's cursor, unless another run has saved a cursor since. With
     /// [`keep_cursor`](Job::keep_cursor), every run starts from the cursor that was saved last.
     ///
-    /// On a service that [can lose the cursor](election_core::SessionOptions::accept_data_loss), this call fails the
-    /// attempt: [`check`](Self::check) fails at once, the work is dropped at its next `await`, and the log names the
-    /// remedy.
+    /// # Panics
+    /// On a service that [can lose the cursor](election_core::SessionOptions::accept_data_loss), because the work would
+    /// otherwise repeat its first unit in every attempt. The attempt fails, and the log names the remedy.
     #[must_use]
     pub fn cursor(&self) -> Bytes {
         self.try_cursor().unwrap_or_else(|error| {
-            let _ = self.0.cursor_refusal.set(error);
+            // The caller may be a spawned task, whose panic alone would not end the attempt.
+            let _ = self.0.cursor_refusal.set(error.clone());
             self.leadership().stop(StopReason::Ended);
-            Bytes::new()
+            panic!("{error}")
         })
     }
 
-    /// Like [`cursor`](Self::cursor), but returns an error instead of failing the attempt.
+    /// Like [`cursor`](Self::cursor), but returns an error instead of panicking.
     ///
     /// # Errors
     /// [`InvalidConfig`](ErrorKind::InvalidConfig) if the service

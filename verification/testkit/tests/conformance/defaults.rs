@@ -1,6 +1,7 @@
 //! Default settings are safe with work that is cut off, a clock that is slewed, an address that moves, and a service that
 //! can lose data.
 
+use std::sync::atomic::{AtomicBool, Ordering::SeqCst};
 use std::time::Duration;
 
 use anyhow::{Context, Result};
@@ -177,12 +178,14 @@ async fn a_volatile_service_elects_but_keeps_no_progress<S: Service>(
         job("plain")?.run_once(work).await?;
     }
     assert_eq!(runs, 1, "the record of the tick is kept");
+    let has_resumed = AtomicBool::new(false);
     let resumes = async |run: Run| {
         drop(run.cursor());
-        assert_safe!(run.check().is_err(), "the work continues from an empty cursor");
+        has_resumed.store(true, SeqCst);
         anyhow::Ok(())
     };
     job("resuming")?.run_once(resumes).await.err().context("SAFETY BROKEN: the tick has finished")?;
+    assert_safe!(!has_resumed.load(SeqCst), "the work continues from an empty cursor");
 
     let (report, mut loads) = mpsc::channel(1);
     let group =
