@@ -3,12 +3,11 @@
 
 mod console;
 mod failure;
+mod queue;
 mod suites;
 mod tally;
 
-use std::{
-    collections::BTreeMap, env, ffi::OsStr, iter, panic::resume_unwind, sync::Mutex, thread, time::Duration,
-};
+use std::{collections::BTreeMap, env, ffi::OsStr, thread, time::Duration};
 
 use anyhow::{Context, Result, bail, ensure};
 use clap::Args;
@@ -221,19 +220,11 @@ impl Runner<'_> {
 
     fn run_all(&self, programs: &mut [Program]) -> Result<()> {
         let count = programs.len();
-        let queue = Mutex::new((1..).zip(programs));
-        let work = || {
-            iter::from_fn(|| queue.lock().ok()?.next()).try_for_each(|(number, program)| {
-                let name = format!("[{number}/{count}] {}", program.binary.target);
-                let run = self.command(&program.binary).args(&program.arguments);
-                self.console.run(&name, run, self.suite.patience).map(|tally| program.tally = tally)
-            })
-        };
-        thread::scope(|scope| {
-            let workers: Vec<_> = (0..self.suite.at_a_time).map(|_| scope.spawn(work)).collect();
-            workers
-                .into_iter()
-                .try_for_each(|worker| worker.join().unwrap_or_else(|panic| resume_unwind(panic)))
+        let is_alone = |(_, program): &(usize, &mut Program)| self.suite.runs_alone(&program.binary.target);
+        queue::run((1..).zip(programs), is_alone, self.suite.at_a_time, |(number, program)| {
+            let name = format!("[{number}/{count}] {}", program.binary.target);
+            let run = self.command(&program.binary).args(&program.arguments);
+            self.console.run(&name, run, self.suite.patience).map(|tally| program.tally = tally)
         })
     }
 

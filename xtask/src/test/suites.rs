@@ -31,6 +31,8 @@ pub(super) struct Suite {
     pub(super) options: &'static [&'static str],
     /// The number of test binaries that run concurrently.
     pub(super) at_a_time: usize,
+    /// Patterns for the test binaries that run by themselves, before the others.
+    alone: &'static [&'static str],
     /// Whether the servers keep their data in memory.
     pub(super) in_memory: bool,
     /// A test binary is killed if none of its tests finishes for this long.
@@ -57,10 +59,10 @@ const GATE: Suite = Suite {
     name: "gate",
     about: "the tests that every change must pass (default)",
     programs: &[
+        ("election-zk *", ALL),
         // The slowest binaries start first, so that the run does not end with one of them running alone.
         ("testkit conformance", ALL),
         ("election-etcd etcd", ALL),
-        ("election-zk zk", ALL),
         ("election-raft raft", ALL),
         ("examples billing", ALL),
         ("elect elect", ALL),
@@ -73,6 +75,8 @@ const GATE: Suite = Suite {
     ignore_reasons: &["needs root"],
     // Most tests are idle while a session expires, so two binaries fit on two cores. With three, tests miss deadlines.
     at_a_time: 2,
+    // These tests start one JVM after another, which keeps both cores busy. Another binary's sessions would expire.
+    alone: &["election-zk *"],
     patience: Duration::from_mins(5),
     ..LONG
 };
@@ -86,6 +90,7 @@ const LONG: Suite = Suite {
     ignore_reasons: &["needs root", "extended: "],
     options: &[],
     at_a_time: 1,
+    alone: &[],
     in_memory: true,
     patience: Duration::from_mins(15),
 };
@@ -316,7 +321,7 @@ pub(super) fn check_ignore_reason(reason: &str) -> Result<()> {
 
 fn problems(targets: &[Target]) -> Vec<String> {
     let mut problems = Vec::new();
-    for (row, _) in SUITES.iter().flat_map(|suite| suite.programs) {
+    for row in SUITES.iter().flat_map(|suite| suite.programs.iter().map(|(row, _)| row).chain(suite.alone)) {
         if !targets.iter().any(|target| matches(row, &target.to_string())) {
             problems.push(format!("there is no test program {row}"));
         }
@@ -358,6 +363,10 @@ impl Suite {
     /// Returns whether the suite runs a test that is ignored for `reason`.
     pub(super) fn runs_ignored(&self, reason: &str) -> bool {
         self.ignore_reasons.iter().any(|prefix| reason.starts_with(prefix))
+    }
+
+    pub(super) fn runs_alone(&self, target: &Target) -> bool {
+        self.alone.iter().any(|pattern| matches(pattern, &target.to_string()))
     }
 
     pub(super) fn has(&self, target: &Target, test: &str) -> bool {
