@@ -59,9 +59,9 @@ const GATE: Suite = Suite {
     name: "gate",
     about: "the tests that every change must pass (default)",
     programs: &[
-        ("election-zk *", ALL),
-        // The slowest binaries start first, so that the run does not end with one of them running alone.
+        // The slowest binaries start first, so that one core is not idle at the end of the run.
         ("testkit conformance", ALL),
+        ("election-zk *", ALL),
         ("election-etcd etcd", ALL),
         ("election-raft raft", ALL),
         ("examples billing", ALL),
@@ -75,8 +75,12 @@ const GATE: Suite = Suite {
     ignore_reasons: &["needs root"],
     // Most tests are idle while a session expires, so two binaries fit on two cores. With three, tests miss deadlines.
     at_a_time: 2,
-    // These tests start one JVM after another, which keeps both cores busy. Another binary's sessions would expire.
-    alone: &["election-zk *"],
+    alone: &[
+        // The clients of all laws share the library's one thread. Beside a busy binary, their sessions would expire.
+        "testkit conformance",
+        // These tests start one JVM after another, which keeps both cores busy.
+        "election-zk *",
+    ],
     patience: Duration::from_mins(5),
     ..LONG
 };
