@@ -3,7 +3,7 @@
 
 mod console;
 mod failure;
-mod queue;
+mod parallel;
 mod suites;
 mod tally;
 
@@ -221,7 +221,7 @@ impl Runner<'_> {
     fn run_all(&self, programs: &mut [Program]) -> Result<()> {
         let count = programs.len();
         let is_alone = |(_, program): &(usize, &mut Program)| self.suite.runs_alone(&program.binary.target);
-        queue::run((1..).zip(programs), is_alone, self.suite.at_a_time, |(number, program)| {
+        parallel::run((1..).zip(programs), is_alone, self.suite.at_a_time, |(number, program)| {
             let name = format!("[{number}/{count}] {}", program.binary.target);
             let run = self.command(&program.binary).args(&program.arguments);
             self.console.run(&name, run, self.suite.patience).map(|tally| program.tally = tally)

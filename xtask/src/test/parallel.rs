@@ -4,14 +4,14 @@ use std::{iter, panic::resume_unwind, sync::Mutex, thread};
 
 use anyhow::Result;
 
-/// Runs each job for which `is_alone` holds by itself. Then starts the others in order, `at_a_time` at once.
+/// Runs each binary for which `is_alone` holds by itself. Then starts the others in order, `at_a_time` at once.
 pub(super) fn run<T: Send>(
-    jobs: impl Iterator<Item = T>,
+    binaries: impl Iterator<Item = T>,
     is_alone: impl Fn(&T) -> bool,
     at_a_time: usize,
     run_one: impl Fn(T) -> Result<()> + Sync,
 ) -> Result<()> {
-    let (alone, others): (Vec<_>, Vec<_>) = jobs.partition(is_alone);
+    let (alone, others): (Vec<_>, Vec<_>) = binaries.partition(is_alone);
     alone.into_iter().try_for_each(&run_one)?;
     let queue = Mutex::new(others.into_iter());
     let work = || iter::from_fn(|| queue.lock().ok()?.next()).try_for_each(&run_one);
@@ -28,19 +28,19 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_job_that_runs_alone_overlaps_with_no_other() -> Result<()> {
+    fn a_binary_that_runs_alone_overlaps_with_no_other() -> Result<()> {
         let (events, changed) = (Mutex::new(Vec::new()), Condvar::new());
-        let run_one = |job| {
+        let run_one = |binary| {
             let mut events = events.lock().unwrap();
-            events.push(job);
+            events.push(binary);
             changed.notify_all();
-            // Each job waits for the other two to start. Only the job that runs alone is meant to give up.
-            let patience = Duration::from_millis(if job == "alone" { 100 } else { 30_000 });
+            // Wait until both shared binaries have started. Only the one that runs alone should time out.
+            let patience = Duration::from_millis(if binary == "alone" { 100 } else { 30_000 });
             let is_early = |events: &mut Vec<_>| events.iter().filter(|it| **it == "shared").count() < 2;
             changed.wait_timeout_while(events, patience, is_early).unwrap().0.push("end");
             Ok(())
         };
-        run(["shared", "alone", "shared"].into_iter(), |job| *job == "alone", 2, run_one)?;
+        run(["shared", "alone", "shared"].into_iter(), |binary| *binary == "alone", 2, run_one)?;
         assert_eq!(*events.lock().unwrap(), ["alone", "end", "shared", "shared", "end", "end"]);
         Ok(())
     }
