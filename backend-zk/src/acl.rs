@@ -8,7 +8,7 @@ use crate::znode_name::SESSIONS;
 /// Who may access the znodes that a session creates.
 pub(crate) enum Access {
     Anyone,
-    /// Only the `digest` user.
+    /// Only the session's own login.
     Creator,
     /// The identities that share the root.
     Shared(Vec<Acl>),
@@ -24,13 +24,16 @@ impl Access {
         if config.tls.is_none() && config.clients.is_none() {
             return Ok(Self::Anyone);
         }
-        let mut named = read(client, &format!("{}/{SESSIONS}", config.root)).await?;
-        if named.is_empty() {
-            named = read(client, &config.root).await?;
-        }
-        if named.is_empty() {
-            return Ok(Self::Anyone);
-        }
+        let read = match client.get_acl(&format!("{}/{SESSIONS}", config.root)).await {
+            Err(zk::Error::NoNode) => client.get_acl(&config.root).await,
+            read => read,
+        };
+        let mut named = match read {
+            Err(zk::Error::NoNode) => return Ok(Self::Anyone),
+            // The root is protected, but we cannot tell who shares it.
+            Err(zk::Error::NoAuth) => return Ok(Self::Creator),
+            read => read?.0,
+        };
         let has_masked = named.extract_if(.., |acl| is_masked(acl)).count() > 0;
         let mut needs_login = true;
         for acl in named.iter_mut().filter(|acl| acl.permission().has(Permission::CREATE)) {
@@ -59,20 +62,15 @@ impl Access {
     /// root's ACL, which names the users who share the root, but a `digest` user leaves out `world:anyone`.
     pub(crate) async fn for_parent(&self, client: &zk::Client, root: &str) -> Result<Vec<Acl>, zk::Error> {
         let is_private = matches!(self, Self::Creator);
-        let mut acls = read(client, root).await?;
+        let mut acls = match client.get_acl(root).await {
+            Err(zk::Error::NoAuth | zk::Error::NoNode) => Vec::new(),
+            read => read?.0,
+        };
         acls.retain(|acl| !is_masked(acl) && !(is_private && acl.scheme() == "world"));
         if is_private || acls.is_empty() {
             acls.extend_from_slice(&self.acls());
         }
         Ok(acls)
-    }
-}
-
-/// Returns a znode's ACL, or nothing if the znode is absent or unreadable.
-async fn read(client: &zk::Client, path: &str) -> Result<Vec<Acl>, zk::Error> {
-    match client.get_acl(path).await {
-        Err(zk::Error::NoAuth | zk::Error::NoNode) => Ok(Vec::new()),
-        read => Ok(read?.0),
     }
 }
 

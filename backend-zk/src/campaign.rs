@@ -6,9 +6,7 @@ use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
 use bytes::Bytes;
-use election_core::backend::{
-    CandidateRecord, Joined, MAX_FURTHER_AHEAD, Mailbox, Mutex, RequestLimiter, depose, log_waiting,
-};
+use election_core::backend::{CandidateRecord, Joined, Mailbox, Mutex, RequestLimiter, depose, log_waiting};
 use election_core::{
     Candidate, Checkpoint, ElectionName, Error, ErrorKind, FencingToken, LeadershipHandle, Loss, Operation,
     Result,
@@ -375,7 +373,8 @@ async fn wait(session: &Arc<Session>, own: &OwnNode, mut children: Vec<String>) 
         match znode_name::position(&children, own.name()) {
             Position::First => return Ok(watch),
             Position::Absent => return Err(record_lost()),
-            Position::Behind { ahead, next } => {
+            Position::Behind { ahead, further } => {
+                let next = further.is_empty();
                 znode_name::check_format(ahead)?;
                 let name = ahead.to_owned();
                 let ahead = format!("{parent}{ahead}");
@@ -383,7 +382,6 @@ async fn wait(session: &Arc<Session>, own: &OwnNode, mut children: Vec<String>) 
                     non_candidates.insert(name);
                     continue;
                 }
-                let further = znode_name::nearest_ahead(&children, &name, MAX_FURTHER_AHEAD);
                 let evict = evict(session, election, &name, &further);
                 // Free the list, which may be long. It is read again after the wait.
                 drop(std::mem::take(&mut children));

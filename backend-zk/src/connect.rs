@@ -50,6 +50,7 @@ pub(crate) struct SessionFactory {
 struct Connected {
     client: zk::Client,
     opening: Committed,
+    granted: SessionTimeouts,
 }
 
 impl SessionFactory {
@@ -239,8 +240,8 @@ impl SessionFactory {
         let client = client.ok_or_else(|| Error::new(ErrorKind::Closed, Operation::Connect))?;
         // Adopting takes two renewals, which may exceed the connect timeout, so allow a session timeout on top.
         let bound = config.session.timeout + client.session_timeout();
-        let ttl = client.session_timeout();
-        let adopted = timeout(bound, Session::adopt(client, ttl, config)).await;
+        let granted = SessionTimeouts::granted(client.session_timeout(), client.session_timeout());
+        let adopted = timeout(bound, Session::adopt(client, granted, config)).await;
         let adopted = adopted.map_err(|_| config.unanswered(Operation::Connect))?;
         let mut session = adopted.map_err(|error| ClientError(Operation::Connect, error))?;
         self.provided = None;
@@ -283,37 +284,34 @@ impl SessionFactory {
             sent = BootClock.now();
             client = connector.connect(&config.servers, self.timeouts).await?;
         }
-        if SessionTimeouts::granted(ttl, client.session_timeout()).ttl != ttl
-            && should_log("another session timeout")
-        {
+        let granted = SessionTimeouts::granted(ttl, client.session_timeout());
+        if granted.ttl != ttl && should_log("another session timeout") {
             tracing::warn!(
-                asked = ?ttl, granted = ?client.session_timeout(),
+                asked = ?ttl, granted = ?granted.session,
                 "using the session timeout that ZooKeeper granted instead of the requested TTL: by default, servers allow 2 to 20 times their `tickTime`"
             );
         }
-        if config.clients.is_some() && client.session_timeout() == ttl && should_log("short session timeout")
-        {
+        if config.clients.is_some() && granted.session == ttl && should_log("short session timeout") {
             tracing::warn!(
                 ?ttl,
                 "the provided client's session timeout equals the TTL: request twice the TTL, so that leaders survive longer outages"
             );
         }
-        Ok(Connected { client, opening: Committed { sent, answered: BootClock.now() } })
+        Ok(Connected { client, opening: Committed { sent, answered: BootClock.now() }, granted })
     }
 
-    async fn prove(&self, Connected { client, opening }: Connected) -> Result<Session> {
+    async fn prove(&self, Connected { client, opening, granted }: Connected) -> Result<Session> {
         let failed = |error| Error::from(ClientError(Operation::Connect, error));
         let config = &self.config;
-        let (ttl, granted) = (self.wanted_ttl(), client.session_timeout());
-        if opening.took() > granted / 5 {
+        if opening.took() > granted.session / 5 {
             // Connecting was slow, perhaps because of unresponsive servers. The first deadline would count
             // from the start of connecting, and could pass before it is extended. Extending it takes two
             // renewals, because a renewal shows only that the previous one reset the session's timeout. So
             // treat the session's age as unknown, and make those two renewals now.
-            let proven = timeout(granted, Session::adopt(client, ttl, config)).await;
+            let proven = timeout(granted.session, Session::adopt(client, granted, config)).await;
             return proven.unwrap_or(Err(zk::Error::ConnectionLoss)).map_err(failed);
         }
-        let session = timeout(granted / 5, Session::fresh(client, opening, ttl, config)).await;
+        let session = timeout(granted.session / 5, Session::fresh(client, opening, granted, config)).await;
         let mut session = session.unwrap_or(Err(zk::Error::ConnectionLoss)).map_err(failed)?;
         // Check now that we may write the heartbeat znode. Otherwise a missing permission would end one
         // session after another without a clear error. If the write is slow, the first renewal repeats it.

@@ -158,17 +158,16 @@ impl Connection {
 }
 
 impl Session {
-    /// Wraps a client whose session was created during `opening`. `ttl` is the TTL that the session should have.
+    /// Wraps a client whose session was created during `opening`, and was granted `timeouts`.
     ///
     /// Creating a session is itself a committed write, at which the ensemble's leader starts the timeout. So
     /// the deadline of a new session counts from the instant before the session was requested.
     pub(crate) async fn fresh(
         client: zk::Client,
         opening: Committed,
-        ttl: Duration,
+        timeouts: SessionTimeouts,
         config: &Config,
     ) -> Result<Self, zk::Error> {
-        let timeouts = SessionTimeouts::granted(ttl, client.session_timeout());
         let timing = timeouts.timing(&config.session);
         let connection = Connection(client.state_watcher());
         let access = Access::of(&client, config).await?;
@@ -203,9 +202,14 @@ impl Session {
 
     /// Wraps a client whose session is of unknown age. Two renewals establish the session's deadline, which
     /// takes a third of its timeout.
-    pub(crate) async fn adopt(client: zk::Client, ttl: Duration, config: &Config) -> Result<Self, zk::Error> {
+    pub(crate) async fn adopt(
+        client: zk::Client,
+        timeouts: SessionTimeouts,
+        config: &Config,
+    ) -> Result<Self, zk::Error> {
         let now = BootClock.now();
-        let mut session = Self::fresh(client, Committed { sent: now, answered: now }, ttl, config).await?;
+        let mut session =
+            Self::fresh(client, Committed { sent: now, answered: now }, timeouts, config).await?;
         let mut renewals = Renewals::new(session.renew().await?, session.timeouts, session.timing);
         sleep(session.timeouts.proof_gap()).await;
         let proven = renewals.add(session.renew().await?);
@@ -480,7 +484,8 @@ mod tests {
         let now = BootClock.now();
         let config = Config::default();
         let opening = Committed { sent: now, answered: now };
-        let session = Arc::new(Session::fresh(client, opening, config.session.ttl, &config).await?);
+        let timeouts = SessionTimeouts::granted(config.session.ttl, client.session_timeout());
+        let session = Arc::new(Session::fresh(client, opening, timeouts, &config).await?);
         session.create_election("/election/e").await?;
         let mode = zk::CreateMode::EphemeralSequential.with_acls(session.acls());
         let mut paths = Vec::new();

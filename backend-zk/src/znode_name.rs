@@ -12,10 +12,11 @@
 //! The id is followed by the field `,y`, which says that the owner accepts requests to step down or requeue,
 //! by the session's [`Heartbeat`], and by the candidate's attributes. Unknown fields are ignored: see [`record_id`].
 
-use std::cmp::{Ordering, Reverse};
+use std::cmp::Ordering;
+use std::collections::BinaryHeap;
 use std::fmt;
 
-use election_core::backend::{Heartbeat, check_record_format, record_id, should_log};
+use election_core::backend::{Heartbeat, MAX_FURTHER_AHEAD, check_record_format, record_id, should_log};
 use election_core::{CandidateId, Result};
 use rand::RngExt;
 
@@ -183,44 +184,24 @@ pub(crate) enum Position<'a> {
     Behind {
         /// The predecessor.
         ahead: &'a str,
-        /// The predecessor is the only record ahead.
-        next: bool,
+        /// Up to [`MAX_FURTHER_AHEAD`] records ahead of the predecessor, nearest first.
+        further: Vec<&'a str>,
     },
 }
 
 /// Returns the position of the record named `own`.
 pub(crate) fn position<'a>(children: &'a [String], own: &str) -> Position<'a> {
-    let Some(sequence) = Sequence::of(own) else { return Position::Absent };
-    let mut present = false;
-    let mut ahead: Option<(Sequence, &str)> = None;
-    let mut earlier = 0;
-    for child in children {
-        if child == own {
-            present = true;
-            continue;
-        }
-        let Some(theirs) = Sequence::of(child) else { continue };
-        if theirs < sequence {
-            earlier += 1;
-            if ahead.is_none_or(|(nearest, _)| theirs > nearest) {
-                ahead = Some((theirs, child));
-            }
-        }
+    let Some(sequence) = Sequence::of(own).filter(|_| children.iter().any(|child| child == own)) else {
+        return Position::Absent;
+    };
+    let numbered = children.iter().filter_map(|name| Some((Sequence::of(name)?, name.as_str())));
+    let earlier = numbered.filter(|(theirs, _)| *theirs < sequence);
+    let mut earlier: BinaryHeap<_> = earlier.map(|(Sequence(number), name)| (number, name)).collect();
+    let mut nearest = std::iter::from_fn(|| earlier.pop()).map(|(_, name)| name);
+    match nearest.next() {
+        None => Position::First,
+        Some(ahead) => Position::Behind { ahead, further: nearest.take(MAX_FURTHER_AHEAD).collect() },
     }
-    match (present, ahead) {
-        (false, _) => Position::Absent,
-        (true, None) => Position::First,
-        (true, Some((_, ahead))) => Position::Behind { ahead, next: earlier == 1 },
-    }
-}
-
-/// Returns up to `limit` of the records ahead of `own`, nearest first.
-pub(crate) fn nearest_ahead<'a>(children: &'a [String], own: &str, limit: usize) -> Vec<&'a str> {
-    let own = Sequence::of(own);
-    let numbered = children.iter().map(|name| (Sequence::of(name), name.as_str()));
-    let mut ahead: Vec<_> = numbered.filter(|(theirs, _)| theirs.is_some() && *theirs < own).collect();
-    ahead.sort_unstable_by_key(|(sequence, _)| sequence.map(|it| Reverse(it.0)));
-    ahead.into_iter().take(limit).map(|(_, name)| name).collect()
 }
 
 /// Returns the first candidate among the children of an election, which is the leader.
@@ -323,9 +304,9 @@ mod tests {
         let children: Vec<String> =
             ["b-latch-0000000003", CURATOR, "notes", "a-latch-0000000010"].map(Into::into).into();
         assert_eq!(position(&children, "b-latch-0000000003"), Position::First);
-        let behind = |ahead, next| Position::Behind { ahead, next };
-        assert_eq!(position(&children, CURATOR), behind("b-latch-0000000003", true));
-        assert_eq!(position(&children, "a-latch-0000000010"), behind(CURATOR, false));
+        let behind = |ahead, further| Position::Behind { ahead, further };
+        assert_eq!(position(&children, CURATOR), behind("b-latch-0000000003", vec![]));
+        assert_eq!(position(&children, "a-latch-0000000010"), behind(CURATOR, vec!["b-latch-0000000003"]));
         // A deleted record never leads, even if it has the lowest sequence.
         assert_eq!(position(&children, "gone-latch-0000000001"), Position::Absent);
         assert_eq!(first(&children), Some("b-latch-0000000003"));

@@ -2,15 +2,15 @@
 //! deposed.
 
 use crate::common::{
-    ROOT, assert_error, campaign, elector, eventually, open, proxied, records, single, successor, try_open,
-    within,
+    ROOT, assert_error, campaign, elector, eventually, open, proxied, records, single, start_with, successor,
+    try_open, within,
 };
 use election_conformance::assert_safe;
 use election_core::{Checkpoint, Coordinator, ErrorKind};
 use election_zk::Config;
 use testkit::proxy::Direction;
-use testkit::zk::ZkAdmin;
-use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission};
+use testkit::zk::{ZkAdmin, ZkOptions};
+use zookeeper_client::{Acl, Acls, AuthId, Client, CreateMode, Permission, SaslOptions};
 
 const CHECKPOINTS: &str = "/election/.checkpoints";
 
@@ -154,6 +154,28 @@ async fn a_login_protects_what_it_creates_and_shares_it_only_with_the_users_that
         bob.client().create(root, b"", &CreateMode::Persistent.with_acls(Acls::new(&acl))).await.unwrap();
         save("bob", root).await;
         stranger.delete(&format!("{root}/.checkpoints/bob")).await.unwrap_err();
+    }
+}
+
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_sasl_login_creates_no_open_znode_under_a_protected_root_even_if_it_cannot_read_the_acl() {
+    let zk = start_with(ZkOptions::new().sasl_digest("app", "secret")).await;
+    let log_in = |servers: String| async move {
+        let connector = Client::connector().with_session_timeout(std::time::Duration::from_secs(40));
+        connector.with_sasl(SaslOptions::digest_md5("app", "secret")).connect(&servers).await
+    };
+    let (client, user) = (log_in(zk.authority()).await.unwrap(), AuthId::new("sasl", "app"));
+    for (root, permission) in [("/readable", Permission::ALL), ("/unreadable", Permission::CREATE)] {
+        let acl = [Acl::new(permission, user.clone())];
+        client.create(root, b"", &CreateMode::Persistent.with_acls(Acls::new(&acl))).await.unwrap();
+        let config: Config = format!("zk://{}?ttl=20s&root={root}", zk.authority()).parse().unwrap();
+        let coordinator = Coordinator::connect(config.with_clients(log_in)).await.unwrap();
+        let leader = campaign(&elector(&coordinator, "e"), "a").await;
+        leader.save_checkpoint("saved").await.unwrap();
+        for path in [".sessions", ".checkpoints", ".checkpoints/e", "e"] {
+            let (acls, _) = client.get_acl(&format!("{root}/{path}")).await.unwrap();
+            assert_safe!(acls.iter().all(|acl| *acl.auth_id() == user), "{root}/{path}: {acls:?}");
+        }
     }
 }
 

@@ -6,7 +6,9 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
 use std::time::Duration;
 
-use crate::common::{campaign, connect, elector, start_with, successor, within};
+use crate::common::{
+    campaign, connect, elector, eventually, next_leader, open, start_with, successor, within,
+};
 use election_conformance::{assert_lost, assert_safe};
 use election_core::{Elector, LeadershipHandle, Loss};
 use testkit::need::{self, Tool};
@@ -231,6 +233,31 @@ async fn a_leader_whose_server_is_cut_off_stops_before_its_successor_starts() {
         drop((leader, successor, cut_off, other));
         mode(&zk.clients[0], "follower").await;
     }
+}
+
+/// The follower receives nothing from the ensemble's leader, but would serve stale reads for two minutes.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn waiters_and_observers_leave_a_server_that_lags() {
+    let zk = ProxiedEnsemble::start(Duration::from_millis(400), 300).await;
+    let [lagging, healthy] = [0, 1].map(|server| zk.clients[server].address().to_string());
+    let direct = connect(&healthy, 4000).await;
+    let leader = campaign(&elector(&direct, "lag"), "a").await;
+    // The clients can reach only the first server while they connect.
+    let link = Proxy::to(&healthy).await.unwrap();
+    link.cut().await.unwrap();
+    let url = format!("zk://{lagging},{}", link.endpoint());
+    let (waiting, observing) = (open(&url).await, open(&format!("{url}?read_only=yes")).await);
+    let waiter = successor(&elector(&waiting, "lag"), "b");
+    eventually("the waiter's record", async || direct.candidates("lag").await.is_ok_and(|it| it.len() == 2))
+        .await;
+    let mut events = elector(&observing, "lag").observe();
+    assert_eq!(next_leader(&mut events).await.token, leader.token());
+
+    link.heal().await.unwrap();
+    zk.proxies.iter().for_each(Proxy::sever);
+    leader.resign().await.unwrap();
+    let next = within("the successor", waiter).await.unwrap();
+    while next_leader(&mut events).await.token < next.token() {}
 }
 
 /// This test fails on ZooKeeper 3.9.3 (ZOOKEEPER-4925), where a server that becomes the ensemble's leader
