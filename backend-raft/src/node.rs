@@ -16,7 +16,7 @@
 //! | [`election_timer`] | decides when to start a Raft election, and when to grant a vote |
 //! | [`divergence`] | detects a Raft leader whose log conflicts with this node's committed entries |
 //! | [`context`] | the state that these modules share |
-//! | [`participation`] | when this node last took part in each term |
+//! | [`leader_contacts`] | when this node last took part in each term |
 //! | [`engine`] | proposals and quorum confirmation, on openraft |
 
 mod bootstrap;
@@ -27,8 +27,8 @@ mod engine;
 mod health;
 mod inherited_sessions;
 mod leader;
+mod leader_contacts;
 mod membership;
-mod participation;
 mod raft_service;
 mod reachability;
 mod status;
@@ -301,7 +301,9 @@ async fn start_raft(
         log,
         limiter: ConnectionLimiter::new(ConnectionLimits::for_open_file_limit()),
         last_leader_contact: Mutex::default(),
-        participation: Mutex::new(participation::Participation::new(election_core::clock::RawInstant::now())),
+        leader_contacts: Mutex::new(leader_contacts::LeaderContacts::new(
+            election_core::clock::RawInstant::now(),
+        )),
         cannot_commit_since: Mutex::default(),
         last_stepped_down: Mutex::default(),
         diverged: SetOnce::new(),

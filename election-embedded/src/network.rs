@@ -29,6 +29,7 @@ pub(crate) mod frame;
 pub(crate) mod handshake;
 mod latency;
 pub mod limits;
+mod local_node;
 mod member_list;
 pub mod peer_message;
 mod principal;
@@ -37,9 +38,10 @@ mod seed_reports;
 pub(crate) mod tls;
 
 pub use client::{NodeClient, NodeClientConfig, VerifyPeer};
-pub use cluster_client::{ClusterClient, LocalNode};
+pub use cluster_client::ClusterClient;
 pub use error::{CallError, ClusterError, TlsError};
 pub use latency::{Latency, warn_while_slow};
+pub use local_node::LocalNode;
 pub use principal::{Identity, Principal};
 pub use protocol::{
     Answer, BootInfo, Failure, HandshakeError, Hello, Item, Lifecycle, MembershipChange, Request, Response,

@@ -13,7 +13,7 @@ use openraft::async_runtime::WatchReceiver;
 use tokio::sync::SetOnce;
 
 use super::engine::RaftEngine;
-use super::participation::Participation;
+use super::leader_contacts::LeaderContacts;
 use crate::config::RaftTiming;
 use crate::raft_adapter::Raft;
 use crate::raft_network::Peers;
@@ -47,7 +47,7 @@ pub(super) struct NodeContext {
     pub(super) last_stepped_down: Mutex<Option<Instant>>,
     /// When this node last accepted an `AppendEntries` request.
     pub(super) last_leader_contact: Mutex<Option<Instant>>,
-    pub(super) participation: Mutex<Participation>,
+    pub(super) leader_contacts: Mutex<LeaderContacts>,
     /// Set when a Raft leader's log contradicts this node's committed entries. The string describes the
     /// conflict.
     pub(super) diverged: SetOnce<String>,

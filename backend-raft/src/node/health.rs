@@ -56,6 +56,7 @@ pub(super) async fn monitor(
         error = divergence(&ctx) => error,
         () = probe_members(&ctx) => return,
         () = step_down_while_disk_hangs(&ctx) => return,
+        () = step_down_while_state_lags(&ctx) => return,
         () = warn_of_slowness(&ctx) => return,
         () = limit_log_size(&ctx) => return,
     };
@@ -193,6 +194,26 @@ async fn step_down_while_disk_hangs(ctx: &NodeContext) {
             leader::start_transfer(ctx).await;
         }
         sleep(DISK_TIMEOUT).await;
+    }
+}
+
+/// Keeps trying to transfer the Raft leadership while committed entries are not applied. Never returns.
+///
+/// The task that applies entries also reads and installs snapshots. If that hangs, the log and the heartbeats go on, but
+/// waiters and observers hear of no change.
+async fn step_down_while_state_lags(ctx: &NodeContext) {
+    let progress = || {
+        let metrics = ctx.raft.metrics();
+        let metrics = metrics.borrow_watched();
+        (metrics.last_applied, metrics.local_committed)
+    };
+    loop {
+        let (applied, committed) = progress();
+        sleep(align_nearest(DISK_TIMEOUT)).await;
+        if applied < committed && progress().0 == applied {
+            tracing::error!("this node has stopped applying committed entries: check whether its disk hangs");
+            leader::start_transfer(ctx).await;
+        }
     }
 }
 

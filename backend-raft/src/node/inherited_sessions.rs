@@ -8,12 +8,12 @@
 //! A client's allowance for drift covers every member's clock, so the ages need no allowance of their own.
 
 use std::collections::BTreeSet;
+use std::future::ready;
 use std::time::Duration;
 
 use election_core::clock::RawInstant;
 use election_embedded::network::{NodeClient, Request, Response};
-use futures::StreamExt;
-use futures::stream::FuturesUnordered;
+use futures::stream::{FuturesUnordered, Stream, StreamExt};
 use openraft::async_runtime::WatchReceiver;
 use tokio::time::timeout;
 
@@ -22,7 +22,7 @@ use crate::raft_messages::{self, RaftRequest, RaftResponse};
 use crate::types::{CommittedLeaderId, NodeId};
 
 /// Returns a time after which no renewal has arrived that a leader before `leader` has confirmed. `own` is this node's
-/// own [`Participation::before`](super::participation::Participation::before), from before it began to serve.
+/// own [`LeaderContacts::before`](super::leader_contacts::LeaderContacts::before), from before it began to serve.
 ///
 /// Returns `None` if too few members answer, as those of version 0.1.0 do not.
 pub(super) async fn ended_at(
@@ -35,14 +35,22 @@ pub(super) async fn ended_at(
     stored.log_id().filter(|changed| changed.leader_id < leader)?;
     let voters = stored.membership().get_joint_config();
     let ask = async |(id, client)| Some((id, ask(&client, leader, ctx.quorum_timeout).await?));
-    let mut answers: FuturesUnordered<_> = ctx.other_voters().into_iter().map(ask).collect();
+    let answers: FuturesUnordered<_> = ctx.other_voters().into_iter().map(ask).collect();
+    latest_of_quorum((ctx.id, own), answers.filter_map(ready), voters).await
+}
+
+/// Collects `answers` until they come from a quorum of each set of `voters`, and returns the latest time.
+async fn latest_of_quorum(
+    (own_id, own): (NodeId, RawInstant),
+    mut answers: impl Stream<Item = (NodeId, RawInstant)> + Unpin,
+    voters: &[BTreeSet<NodeId>],
+) -> Option<RawInstant> {
     // This node's own time counts even if it is no voter: it covers the sessions that were opened, but never renewed.
-    let (mut answered, mut latest) = (BTreeSet::from([ctx.id]), own);
+    let (mut answered, mut latest) = (BTreeSet::from([own_id]), own);
     while !voters.iter().all(|voters| is_quorum(&answered, voters)) {
-        if let Some((id, at)) = answers.next().await? {
-            answered.insert(id);
-            latest = latest.max(at);
-        }
+        let (id, at) = answers.next().await?;
+        answered.insert(id);
+        latest = latest.max(at);
     }
     Some(latest)
 }
@@ -72,5 +80,30 @@ pub(super) async fn answer(ctx: &NodeContext, leader: CommittedLeaderId) -> Opti
     };
     timeout(ctx.timing.election_max, voted).await.ok()??;
     let now = RawInstant::now();
-    Some(now.saturating_duration_since(ctx.participation.lock().before(leader, now)))
+    Some(now.saturating_duration_since(ctx.leader_contacts.lock().before(leader, now)))
+}
+
+#[cfg(test)]
+mod tests {
+    use election_conformance::assert_safe;
+
+    use super::*;
+
+    #[tokio::test]
+    async fn the_latest_time_of_a_whole_quorum_counts() {
+        let at = RawInstant::from_nanos;
+        let expect = async |own, answers: &[(NodeId, u64)], voters: &[[NodeId; 3]], wanted: Option<u64>| {
+            let answers = futures::stream::iter(answers.iter().map(|&(id, nanos)| (id, at(nanos))));
+            let voters = Vec::from_iter(voters.iter().copied().map(BTreeSet::from));
+            let found = latest_of_quorum((1, at(own)), answers, &voters).await;
+            assert_safe!(found == wanted.map(at), "{found:?} instead of {wanted:?} ns with {voters:?}");
+        };
+        expect(9, &[(2, 5)], &[[1, 2, 3]], Some(9)).await;
+        expect(5, &[(2, 9)], &[[1, 2, 3]], Some(9)).await;
+        expect(5, &[], &[[1, 2, 3]], None).await;
+        expect(9, &[(2, 5), (3, 5)], &[[2, 3, 4]], Some(9)).await;
+        let joint = [[1, 2, 3], [1, 4, 5]];
+        expect(5, &[(2, 6), (3, 6)], &joint, None).await;
+        expect(5, &[(2, 6), (4, 9)], &joint, Some(9)).await;
+    }
 }

@@ -53,8 +53,8 @@ pub(super) async fn run(ctx: Arc<NodeContext>, epoch: u64, stop: CancellationTok
                 "this node is the Raft leader"
             );
             metrics::count(metrics::LEADERSHIPS);
-            let own = ctx.participation.lock().before(leader, RawInstant::now());
-            ctx.participation.lock().set_serving(true, RawInstant::now());
+            let own = ctx.leader_contacts.lock().before(leader, RawInstant::now());
+            ctx.leader_contacts.lock().set_serving(true, RawInstant::now());
             let term = ctx.replica.start_leading();
             let backdate = async {
                 if let Some(ended) = inherited_sessions::ended_at(&ctx, leader, own).await {
@@ -99,7 +99,7 @@ fn stop_serving(ctx: &NodeContext) {
         tracing::info!(node = ctx.id, "this node no longer serves as Raft leader");
     }
     ctx.replica.stop_leading();
-    ctx.participation.lock().set_serving(false, RawInstant::now());
+    ctx.leader_contacts.lock().set_serving(false, RawInstant::now());
 }
 
 /// Commits a log entry as the current leader, and returns whether that succeeded. Afterwards, every earlier

@@ -114,7 +114,7 @@ impl RaftService {
             tracing::error!(why, "refused a Raft message");
             return Err(Failure::Forbidden { why });
         }
-        let NodeContext { raft, log, last_leader_contact, participation, diverged, .. } = &*self.ctx;
+        let NodeContext { raft, log, last_leader_contact, leader_contacts, diverged, .. } = &*self.ctx;
         if let Some(seen) = divergence::find(&self.ctx, &request).await {
             diverged.set(seen).ok();
         }
@@ -123,7 +123,7 @@ impl RaftService {
         }
         match request {
             RaftRequest::Append(rpc) => {
-                participation.lock().heard(rpc.vote.leader_id, RawInstant::now());
+                leader_contacts.lock().heard(rpc.vote.leader_id, RawInstant::now());
                 let response = raft.append_entries(rpc).await.map_err(fatal)?;
                 if !matches!(response, Err(AppendError::HigherVote(_))) {
                     *last_leader_contact.lock() = Some(Instant::now());
@@ -156,7 +156,7 @@ impl RaftService {
             RaftRequest::Snapshot(chunk) => {
                 let complete = self.snapshot.lock().receive(sender, &chunk)?;
                 let Some(snapshot) = complete else { return Ok(RaftResponse::Done) };
-                participation.lock().heard(chunk.vote.leader_id, RawInstant::now());
+                leader_contacts.lock().heard(chunk.vote.leader_id, RawInstant::now());
                 let installed =
                     raft.install_full_snapshot(chunk.vote, Snapshot { meta: chunk.meta, snapshot }).await;
                 installed.map(|response| RaftResponse::Snapshot(response.vote)).map_err(fatal)

@@ -200,6 +200,26 @@ async fn a_raft_leader_whose_disk_hangs_is_replaced() {
     }
 }
 
+/// The leader reads its snapshot whenever a follower needs it.
+#[tokio::test(flavor = "multi_thread", worker_threads = 2)]
+async fn a_raft_leader_that_stops_applying_entries_is_replaced() {
+    let dir = tempfile::tempdir().unwrap();
+    let (nodes, disks) = three_nodes(dir.path()).await;
+    let first = serving(&nodes, None).await;
+    disks[first].stalls_reads.store(true, Ordering::SeqCst);
+    let raft = &nodes[first].ctx.raft;
+    let next = tokio::select! {
+        biased;
+        read = raft.get_snapshot() => panic!("the read has not hung: {:?}", read.is_ok()),
+        next = async { tokio::join!(raft.write(campaign(1, 0).into()).into_future(), serving(&nodes, Some(first))).1 } => next,
+    };
+    open(&nodes[next], 2, 60_000).await;
+    disks[first].stalls_reads.store(false, Ordering::SeqCst);
+    for node in nodes {
+        node.shutdown().await;
+    }
+}
+
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
 async fn while_all_disks_hang_sessions_are_renewed_but_the_group_is_not_healthy() {
     let dir = tempfile::tempdir().unwrap();
@@ -208,9 +228,7 @@ async fn while_all_disks_hang_sessions_are_renewed_but_the_group_is_not_healthy(
     let session = open(leader, 1, 60_000).await;
     // A leader steps down if the followers have committed an entry that its own disk lacks.
     let last = leader.ctx.raft.write_blank().await.unwrap().log_id.index;
-    while super::leader::matched(&leader.ctx, leader.ctx.id) < Some(last) {
-        tokio::time::sleep(Duration::from_millis(10)).await;
-    }
+    eventually(|| async { super::leader::matched(&leader.ctx, leader.ctx.id) >= Some(last) }).await;
     disks.iter().for_each(|disk| disk.stalls.store(true, Ordering::SeqCst));
     let (written, ()) = tokio::join!(
         write(leader, 1, campaign(session, 0)),

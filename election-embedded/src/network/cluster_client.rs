@@ -5,7 +5,6 @@
 mod tests;
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::future::pending;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Duration;
@@ -13,8 +12,8 @@ use std::time::Duration;
 use election_core::Backoff;
 use election_core::backend::{Mutex, RequestLimiter, RequestPermit};
 use election_core::clock::Instant;
-use futures::future::{self, BoxFuture};
-use futures::stream::{BoxStream, StreamExt};
+use futures::future;
+use futures::stream::StreamExt;
 use tokio::sync::watch;
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
@@ -23,8 +22,9 @@ use super::client::NodeClient;
 use super::client_connection::{Reply, Subscription};
 use super::error::{CallError, ClusterError, MissingQuorum};
 use super::limits;
+use super::local_node::{LeaderChanges, LocalNode};
 use super::member_list::{Clients, MemberList};
-use super::protocol::{Answer, Failure, HandshakeError, Item, Lifecycle, Request, Response};
+use super::protocol::{Answer, Failure, HandshakeError, Item, Request, Response};
 use super::seed_reports::SeedReports;
 use super::tls::Security;
 use crate::state_machine::{Command, Member, NodeId};
@@ -48,58 +48,6 @@ const VERIFY_TIMEOUT: Duration = Duration::from_millis(250);
 const MAX_TIMEOUT_GROWTH: u32 = 8;
 /// Every n-th redirect is ignored in favour of a member that has not been tried.
 const IGNORE_EVERY_NTH_REDIRECT: u32 = 3;
-
-/// The member that runs in this process.
-pub trait LocalNode: Send + Sync {
-    /// Returns whether the member is running. If it is not, another process with the same URL may hold the
-    /// port and act as this member.
-    fn is_running(&self) -> bool;
-
-    /// Returns whether the member is the group leader and is ready to serve requests.
-    fn is_serving(&self) -> bool;
-
-    /// Returns an endless stream of the group leaders that the member learns of from now on. The stream omits
-    /// the current leader, which may be dead.
-    fn leaders(&self) -> BoxStream<'static, NodeId>;
-
-    /// Sets the member's response to [`Request::Lifecycle`].
-    fn set_lifecycle(&self, lifecycle: Lifecycle);
-
-    /// Serves a request in process, bypassing the network.
-    fn call(self: Arc<Self>, request: Request) -> BoxFuture<'static, Answer>;
-}
-
-/// The group leaders that the local member learns of during one request.
-struct LeaderChanges<'a> {
-    node: Option<&'a dyn LocalNode>,
-    /// Created on first use.
-    leaders: Option<BoxStream<'static, NodeId>>,
-    last: Option<(NodeId, Instant)>,
-}
-
-impl<'a> LeaderChanges<'a> {
-    fn new(node: Option<&'a dyn LocalNode>) -> Self {
-        Self { node, leaders: None, last: None }
-    }
-
-    /// Waits for the next leader that is not `known`.
-    async fn other_than(&mut self, known: Option<NodeId>) -> NodeId {
-        let Some(node) = self.node else { return pending().await };
-        let leaders = self.leaders.get_or_insert_with(|| node.leaders());
-        while let Some(leader) = leaders.next().await {
-            self.last = Some((leader, Instant::now()));
-            if Some(leader) != known {
-                return leader;
-            }
-        }
-        pending().await
-    }
-
-    /// Returns the last leader, if it became known at most `age` ago.
-    fn within(&self, age: Duration) -> Option<NodeId> {
-        self.last.filter(|(_, at)| Instant::now() < *at + age).map(|(leader, _)| leader)
-    }
-}
 
 /// A client of the whole cluster.
 pub struct ClusterClient {

@@ -19,6 +19,8 @@ pub(crate) struct Disk {
     pub(crate) hangs: Arc<Mutex<()>>,
     /// While this is set, fsyncs of the log block.
     pub(crate) stalls: Arc<AtomicBool>,
+    /// While this is set, reads of whole files block.
+    pub(crate) stalls_reads: Arc<AtomicBool>,
     /// How long each fsync of the log takes at least, in milliseconds.
     pub(crate) sync_millis: Arc<AtomicU64>,
     /// The number of whole-file writes started.
@@ -43,6 +45,7 @@ impl Directory for FaultyDirectory {
     }
 
     fn read(&self, name: &str) -> io::Result<Option<Vec<u8>>> {
+        block_while(&self.disk.stalls_reads);
         self.real.read(name)
     }
 
@@ -110,10 +113,14 @@ impl DataFile for FaultyFile {
     fn sync(&self) -> io::Result<()> {
         self.disk.check_space()?;
         self.disk.syncs.fetch_add(1, Ordering::SeqCst);
-        while self.disk.stalls.load(Ordering::SeqCst) {
-            std::thread::sleep(Duration::from_millis(1));
-        }
+        block_while(&self.disk.stalls);
         std::thread::sleep(Duration::from_millis(self.disk.sync_millis.load(Ordering::SeqCst)));
         self.file.sync()
+    }
+}
+
+fn block_while(flag: &AtomicBool) {
+    while flag.load(Ordering::SeqCst) {
+        std::thread::sleep(Duration::from_millis(1));
     }
 }

@@ -1,4 +1,4 @@
-//! [`Participation`]: when this node last took part in the current term, and in any earlier one.
+//! [`LeaderContacts`]: when this node last heard from the current term's leader, and from any earlier one.
 
 use election_core::clock::RawInstant;
 
@@ -6,7 +6,7 @@ use crate::types::CommittedLeaderId;
 
 /// The times that [`inherited_sessions`](super::inherited_sessions) asks for. openraft allows several leaders in one term, so a term
 /// is identified by its leader's id.
-pub(super) struct Participation {
+pub(super) struct LeaderContacts {
     /// The highest term in which a leader has sent a message, and when it last did.
     latest: Option<(CommittedLeaderId, RawInstant)>,
     /// The last message of any other term, the end of this node's own service as leader, or its start.
@@ -14,7 +14,7 @@ pub(super) struct Participation {
     is_serving: bool,
 }
 
-impl Participation {
+impl LeaderContacts {
     /// Nothing is stored, so a node must assume that it took part until it `started`.
     pub(super) fn new(started: RawInstant) -> Self {
         Self { latest: None, other: started, is_serving: false }
@@ -57,8 +57,8 @@ mod tests {
     #[test]
     fn every_earlier_term_counts_and_the_current_one_does_not() {
         let (term, at) = (|term, node_id| CommittedLeaderId { term, node_id }, RawInstant::from_nanos);
-        let mut node = Participation::new(at(1));
-        let expect = |node: &Participation, leader, wanted| {
+        let mut node = LeaderContacts::new(at(1));
+        let expect = |node: &LeaderContacts, leader, wanted| {
             let found = node.before(leader, at(99));
             assert_safe!(found == at(wanted), "{found:?} instead of {wanted} ns before {leader}");
         };
