@@ -17,10 +17,10 @@ use crate::observe::{self, newest_own_record};
 use crate::own_record_watch::OwnRecordWatch;
 use crate::revoker::Revoker;
 use crate::servers::Servers;
-use crate::session::Session;
+use crate::session::{Session, open_attempt_timeout};
 use crate::shared::Etcd;
 use crate::watch::Watches;
-use crate::{checkpoint, compaction, listing, mailbox};
+use crate::{checkpoint, compaction, lag, listing, mailbox};
 
 impl BackendConfig for Config {
     type Backend = Etcd;
@@ -32,8 +32,9 @@ impl Backend for Etcd {
 
     async fn new(config: Config) -> Result<Self> {
         let servers = Servers::new(&config).await?;
-        let mut comparison = JoinSet::new();
-        comparison.spawn(servers.clone().keep_comparing());
+        let mut server_checks = JoinSet::new();
+        server_checks.spawn(servers.clone().keep_comparing());
+        server_checks.spawn(lag::replace_hung_connection(servers.clone(), open_attempt_timeout(&config)));
         // The watch stream gives up on a silent server after 2.5 heartbeat intervals. Choose the interval so
         // that this takes no longer than the TTL, and at most 5 s.
         let heartbeat = config.timing(Duration::MAX).renew_every.min(Duration::from_secs(2));
@@ -47,7 +48,7 @@ impl Backend for Etcd {
             own_records,
             is_mailbox_denied: false.into(),
             is_near_quota: false.into(),
-            comparison: Mutex::new(comparison),
+            server_checks: Mutex::new(server_checks),
         })
     }
 

@@ -91,16 +91,24 @@ pub(crate) async fn check(etcd: &Etcd, election: &ElectionName) -> Result<Option
 /// Returns whether the database is half full and has never been compacted, or is three quarters full. If its size is
 /// hidden from the user, the length of its history decides. `key` is one that the user may read.
 pub(crate) async fn is_near_quota(etcd: &Etcd, key: &[u8], timeout: Duration) -> Result<bool> {
-    /// About half of the default quota, if all are heartbeats.
-    const MAX_REVISIONS: i64 = 4_000_000;
+    /// Counts as half full if the quota is unknown, because it may be well below the default.
+    const HALF_OF_SMALL_QUOTA: i64 = 128 * MIB;
+    const BYTES_PER_HEARTBEAT: i64 = 256;
+    /// About half of the default quota.
+    const MAX_REVISIONS: i64 = 1024 * MIB / BYTES_PER_HEARTBEAT;
     let probe = Probe { etcd, server: etcd.servers.preferred(), key: key.to_vec(), timeout };
-    let kept_since = match probe.space().await? {
-        Some(Space { used, quota, .. }) if used < quota / 2 => return Ok(false),
-        Some(Space { used, quota, .. }) if used > quota / 4 * 3 => return Ok(true),
-        Some(_) => 1,
-        None => probe.revision().await? - MAX_REVISIONS,
+    let (is_half_full, is_almost_full) = match probe.space().await? {
+        Some(Space { used, quota, is_quota_assumed }) => {
+            (used >= if is_quota_assumed { HALF_OF_SMALL_QUOTA } else { quota / 2 }, used > quota / 4 * 3)
+        }
+        None => {
+            let revision = probe.revision().await?;
+            let is_long =
+                revision > MAX_REVISIONS && probe.read_at(revision - MAX_REVISIONS).await?.is_some();
+            (revision >= HALF_OF_SMALL_QUOTA / BYTES_PER_HEARTBEAT, is_long)
+        }
     };
-    Ok(kept_since > 0 && probe.read_at(kept_since).await?.is_some())
+    Ok(is_almost_full || is_half_full && probe.read_at(1).await?.is_some())
 }
 
 /// Returns how old the history may be before we warn. The limit of four hours allows for a retention of one

@@ -77,7 +77,10 @@ impl HeartbeatKey {
             (_, true) => fall_back(NEAR_QUOTA),
             (Ok(()), false) => Ok(Some(own)),
             (Err(error), false) if error::is_key_forbidden(&error) || error::is_login_missing(&error) => {
-                fall_back(&format!("run `{}`", error::grant_command("readwrite", &prefix(&config.root))))
+                fall_back(&format!(
+                    "run `{}`, and restart this process",
+                    error::grant_command("readwrite", &prefix(&config.root))
+                ))
             }
             (Err(error), false) => Err(error),
         }
@@ -133,4 +136,5 @@ impl HeartbeatKey {
     }
 }
 
-const NEAR_QUOTA: &str = "compact etcd, whose database is filling up, and start every server with `--auto-compaction-retention=10m`";
+const NEAR_QUOTA: &str = "compact etcd, whose database is filling up, start every server with \
+                          `--auto-compaction-retention=10m`, and restart this process";

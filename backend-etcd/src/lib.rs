@@ -72,6 +72,7 @@ mod error;
 mod eviction;
 mod fence;
 mod heartbeat;
+mod lag;
 mod lease;
 mod listing;
 mod mailbox;

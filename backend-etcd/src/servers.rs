@@ -55,6 +55,8 @@ pub(crate) struct Servers {
     pub(crate) probes: Vec<Arc<Endpoint>>,
     /// Whether the connections have served an earlier session.
     pub(crate) had_session: AtomicBool,
+    /// Notified when a request has timed out.
+    pub(crate) timed_out: Notify,
     /// Notified when all connections must be replaced.
     pub(crate) reconnected: watch::Sender<()>,
     /// How many records a renewal moves to the new lease per transaction. Lowered when a server rejects a
@@ -93,6 +95,7 @@ impl Servers {
         Ok(Arc::new(Self {
             probes: probed.filter_map(|endpoint| endpoint.with_new_connections()).collect(),
             had_session: false.into(),
+            timed_out: Notify::new(),
             reconnected: watch::Sender::default(),
             endpoints: ServerList::new(endpoints),
             batch: AtomicUsize::new(MAX_TXN_OPS),
@@ -238,7 +241,11 @@ impl Servers {
         timeouts: Duration,
         request: impl Fn(&Client) -> Fut,
     ) -> Result<T> {
-        self.endpoints[index].call(operation, timeouts, request).await
+        self.endpoints[index].call(operation, timeouts, request).await.inspect_err(|error| {
+            if error.kind() == ErrorKind::Timeout {
+                self.timed_out.notify_one();
+            }
+        })
     }
 
     /// Returns the server that responded last. New streams are opened on that server.

@@ -151,7 +151,7 @@ impl SessionService for Etcd {
     }
 
     async fn stop(&self) {
-        self.comparison.lock().abort_all();
+        self.server_checks.lock().abort_all();
     }
 
     /// Returns the id of the session's first lease, which changes when a renewal replaces that lease.

@@ -25,9 +25,8 @@ pub struct Etcd {
     pub(crate) is_near_quota: AtomicBool,
     /// Whether the servers' versions need no further check.
     pub(crate) is_version_accepted: AtomicBool,
-    /// The background task that checks that all servers belong to one cluster. Dropping the set aborts the
-    /// task.
-    pub(crate) comparison: Mutex<JoinSet<()>>,
+    /// The background tasks that check that all servers belong to one cluster, and respond. Dropping the set aborts them.
+    pub(crate) server_checks: Mutex<JoinSet<()>>,
 }
 
 impl Etcd {

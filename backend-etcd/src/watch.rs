@@ -9,16 +9,16 @@ use bytes::Bytes;
 use election_core::backend::{ErrorExt, align_down, should_log};
 use election_core::{Backoff, Error, ErrorKind, Operation, Result};
 use etcd_client::{
-    Error as EtcdError, EventType, GetOptions, KeyValue, WatchFilterType, WatchOptions, WatchRequestSender,
+    Error as EtcdError, EventType, KeyValue, WatchFilterType, WatchOptions, WatchRequestSender,
     WatchResponse, WatchResponseStream,
 };
 use futures::StreamExt;
-use futures::future::select_ok;
 use futures::stream::FuturesUnordered;
 use tokio::sync::{mpsc, watch};
 use tokio::time::{Instant, sleep};
 
 use crate::error::{self, NO_USER};
+use crate::lag::lags;
 use crate::requests::MAX_RESPONSE_BYTES;
 use crate::servers::Servers;
 
@@ -355,7 +355,7 @@ impl Task {
                     break Err(error::new(ErrorKind::Timeout, Operation::Observe).with_source(why));
                 }
                 _ = reconnected.changed() => {
-                    break Err(error::new(ErrorKind::Unavailable, Operation::Observe).with_source("the address has moved"));
+                    break Err(error::new(ErrorKind::Unavailable, Operation::Observe).with_source("the connections were replaced"));
                 }
                 response = stream.next() => match response {
                     Ok(response) => {
@@ -382,13 +382,15 @@ impl Task {
                     // An idle stream sends no heartbeats, so restart the heartbeat timeout.
                     let Some(watch) = self.watches.values().find(|watch| !watch.is_passive) else {
                         stream.reset_heartbeat();
+                        lag_check.clear();
                         continue;
                     };
                     if let Err(error) = stream.heartbeat(self.heartbeat) {
                         break Err(error);
                     }
-                    if self.servers.len() > 1 && lag_check.is_empty() {
-                        lag_check.push(lags(self.servers.clone(), server, self.heartbeat * 2, watch.spec.key.clone()));
+                    if lag_check.is_empty() {
+                        let (key, delivered) = (watch.spec.key.clone(), stream.revision.subscribe());
+                        lag_check.push(lags(self.servers.clone(), server, self.heartbeat * 2, key, delivered));
                     }
                 }
             }
@@ -543,23 +545,6 @@ impl Task {
     }
 }
 
-/// Returns whether `server` fails to catch up with its cluster within `patience`, although another server does. The
-/// heartbeats do not show that: a server whose disk hangs keeps answering them, at its last revision. A linearizable read
-/// of `key` waits instead.
-async fn lags(servers: Arc<Servers>, server: usize, patience: Duration, key: Vec<u8>) -> bool {
-    let read = |server| {
-        servers.call_at(server, Operation::Observe, patience, |client| {
-            let (mut kv, key) = (client.kv_client(), key.clone());
-            async move { kv.get(key, Some(GetOptions::new().with_count_only())).await }
-        })
-    };
-    if !read(server).await.is_err_and(|error| error.kind() == ErrorKind::Timeout) {
-        return false;
-    }
-    let others = (0..servers.len()).filter(|other| *other != server);
-    select_ok(others.map(|other| Box::pin(read(other)))).await.is_ok()
-}
-
 fn denied(reason: String) -> WatchEvent {
     WatchEvent::Refused(error::new(ErrorKind::PermissionDenied, Operation::Observe).with_source(reason))
 }
@@ -584,6 +569,8 @@ struct Stream {
     requests: mpsc::UnboundedSender<Request>,
     responses: WatchResponseStream,
     last_response: Instant,
+    /// The server's revision, according to the last response.
+    revision: watch::Sender<i64>,
     /// Changes if the connections have been replaced since this stream began to open.
     reconnected: watch::Receiver<()>,
 }
@@ -609,7 +596,14 @@ impl Stream {
         let (sender, responses) = opened.inspect_err(|_| servers.fail_over(server))?.split();
         let (requests, queue) = mpsc::unbounded_channel();
         tokio::spawn(send(sender, queue));
-        Ok(Self { server, requests, responses, last_response: Instant::now(), reconnected })
+        Ok(Self {
+            server,
+            requests,
+            responses,
+            last_response: Instant::now(),
+            revision: watch::Sender::new(0),
+            reconnected,
+        })
     }
 
     /// Sends a progress request as a heartbeat. Fails if the last two were not answered.
@@ -632,6 +626,11 @@ impl Stream {
     async fn next(&mut self) -> Result<WatchResponse> {
         let response = self.responses.message().await;
         self.last_response = Instant::now();
+        if let Ok(Some(response)) = &response
+            && let Some(header) = response.header()
+        {
+            self.revision.send_replace(header.revision());
+        }
         let ended = || EtcdError::WatchError("the server ended the stream".to_owned());
         response
             .and_then(|response| response.ok_or_else(ended))

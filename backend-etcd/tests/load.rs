@@ -16,11 +16,14 @@ use futures::StreamExt;
 use futures::future::try_join_all;
 use futures::stream;
 use testkit::etcd::{Etcd, EtcdOptions};
-use tokio::sync::mpsc;
+use tokio::sync::{Mutex, mpsc};
 use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout};
 
 use crate::support::{candidate, connect, event_where, records, renewed, requests, single, three, win};
+
+/// Held by the tests that keep all cores busy. Side by side, they would miss their deadlines.
+static CORES: Mutex<()> = Mutex::const_new(());
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_thousand_elections_on_one_session() -> Result<()> {
@@ -64,6 +67,7 @@ async fn a_thousand_elections_on_one_session() -> Result<()> {
 /// For a user other than root, etcd checks each put against all keys of its lease.
 #[tokio::test(flavor = "multi_thread")]
 async fn an_ordinary_user_keeps_ten_thousand_elections_through_a_change_of_etcds_leader() -> Result<()> {
+    let _cores = CORES.lock().await;
     let etcd = three().await?;
     let admin = etcd.admin().await?;
     admin.add_user("app", "secret", "/election/").await?;
@@ -110,6 +114,7 @@ async fn renewals_adapt_to_a_low_max_txn_ops() -> Result<()> {
 #[tokio::test(flavor = "multi_thread")]
 async fn thousands_of_campaigns_at_once() -> Result<()> {
     const ELECTIONS: usize = 3_000;
+    let _cores = CORES.lock().await;
     let etcd = single().await?;
     let coordinator = connect(&etcd, "ttl=10s").await?;
     let (sender, mut receiver) = mpsc::unbounded_channel();

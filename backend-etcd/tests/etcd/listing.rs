@@ -53,14 +53,19 @@ async fn renewals_do_not_make_an_observer_list_the_queue() -> Result<()> {
     let leadership = win(&coordinator, "billing", "w-1").await?;
     let mut lists = coordinator.observe_candidates("billing");
     within(lists.next()).await?.context("no list")??;
-    leadership.set_value("new").await?;
-    assert_eq!(within(lists.next()).await?.context("no list")??[0].value, "new");
-    let before = started(&etcd, "Range").await?;
+    let value = "x".repeat(4000);
+    leadership.set_value(value.clone()).await?;
+    assert_eq!(within(lists.next()).await?.context("no list")??[0].value, value);
+    // The watches may deliver the value later than the list.
+    renewed(&leadership).await?;
+    let sent = async || etcd.metric(0, "etcd_network_client_grpc_sent_bytes_total").await;
+    let before = sent().await?;
     tokio::select! {
         renewed = renewed(&leadership) => renewed?,
         list = lists.next() => panic!("{list:?}"),
     }
-    assert_eq!(started(&etcd, "Range").await?, before, "TIMING");
+    let bytes = sent().await? - before;
+    assert!(bytes < value.len() as f64, "TIMING, or the value was read again: {bytes} bytes");
     Ok(())
 }
 

@@ -8,7 +8,7 @@ use std::time::Duration;
 use anyhow::{Context, Result};
 use election_core::{ElectorExt, ErrorKind, LeaderEvent};
 use election_etcd::etcd_client::Client;
-use testkit::etcd::EtcdOptions;
+use testkit::etcd::{Etcd, EtcdOptions};
 use testkit::need::{self, Tool};
 use testkit::process::Process;
 use testkit::proxy::Proxy;
@@ -288,7 +288,19 @@ async fn a_leadership_survives_a_hang_of_any_one_server() -> Result<()> {
     Ok(())
 }
 
-/// The server still answers the watch stream's heartbeats, but applies nothing.
+/// Makes a server's disk hang until the result is dropped. The server still answers pings and the watch stream's
+/// heartbeats, but applies nothing.
+async fn hang_disk(etcd: &Etcd, server: usize) -> Result<Process> {
+    let pid = etcd.node(server).id().context("the server has stopped")?;
+    let mut strace = Command::new("strace");
+    strace.args(["-qqf", "-o/dev/null", "--trace=fdatasync", "--inject=fdatasync:delay_enter=600s"]);
+    let strace = Process::start(strace.arg(format!("--attach={pid}")), |_| ())?;
+    let client = Client::connect([format!("http://{}", etcd.endpoints()[server])], None).await?;
+    let write = async || timeout(Duration::from_secs(1), client.kv_client().put("key", "", None)).await;
+    eventually("a write that hangs", async || Ok(write().await.is_err())).await?;
+    Ok(strace)
+}
+
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "needs root"]
 async fn waiters_and_observers_leave_a_server_whose_disk_hangs() -> Result<()> {
@@ -307,17 +319,31 @@ async fn waiters_and_observers_leave_a_server_whose_disk_hangs() -> Result<()> {
     let watchers = async || etcd.metric(hung, "etcd_debugging_mvcc_watcher_total").await;
     eventually("the watches on the first server", async || Ok(watchers().await? == 4.0)).await?;
 
-    let pid = etcd.node(hung).id().context("the server has stopped")?;
-    let mut strace = Command::new("strace");
-    strace.args(["-qqf", "-o/dev/null", "--trace=fdatasync", "--inject=fdatasync:delay_enter=600s"]);
-    // Delay only the Raft log. If the database hung too, so would the heartbeats.
-    let log = etcd.folder().join(format!("n{hung}/member/wal/{0:016}-{0:016}.wal", 0));
-    let _strace = Process::start(strace.arg("-P").arg(log).arg(format!("--attach={pid}")), |_| ())?;
-    let client = Client::connect([format!("http://{first}")], None).await?;
-    let write = async || timeout(Duration::from_secs(1), client.kv_client().put("key", "", None)).await;
-    eventually("a write that hangs", async || Ok(write().await.is_err())).await?;
-
+    let _hang = hang_disk(&etcd, hung).await?;
     leadership.resign().await?;
     let next = within(waiter).await???;
+    sees_leader(&mut events, &next).await
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "needs root"]
+async fn behind_a_load_balancer_candidates_and_observers_leave_a_server_whose_disk_hangs() -> Result<()> {
+    need::require(Tool::Strace)?;
+    let etcd = three().await?;
+    let healthy = etcd.leader().await?;
+    let hung = (healthy + 1) % 3;
+    let balancer = Proxy::to(&etcd.endpoints()[hung]).await?;
+    let url = format!("etcd://{}?ttl=3s&timeout=3s", balancer.endpoint());
+    let (leading, observing) = tokio::try_join!(connect_to(&url), connect_to(&url))?;
+    let leadership = win(&leading, "billing", "w-1").await?;
+    let mut events = observing.elector("billing")?.observe();
+    sees_leader(&mut events, &leadership).await?;
+
+    let _hang = hang_disk(&etcd, hung).await?;
+    balancer.redirect(&etcd.endpoints()[healthy]).await?;
+    drop(leadership);
+    let elector = leading.elector("billing")?;
+    let campaign = || async { Ok(elector.campaign(candidate("w-2")).await.ok()) };
+    let next = testkit::until("a campaign through a new connection", TIMEOUT, campaign).await?;
     sees_leader(&mut events, &next).await
 }

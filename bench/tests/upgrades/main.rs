@@ -248,6 +248,14 @@ async fn two_builds_contend_on_etcd() -> Result<()> {
     upgrade_the_clients_of(Backend::Etcd).await
 }
 
+/// Below etcd's shortest lease, the current build's keys name its heartbeat.
+#[tokio::test(flavor = "multi_thread")]
+async fn two_builds_contend_on_etcd_with_a_short_ttl() -> Result<()> {
+    let builds = [earlier_build::driver()?, PRESENT.as_ref()];
+    let setting = Setting { fixed_ttl: Some(Duration::from_millis(1900)), ..Setting::new(Backend::Etcd, 1) };
+    contend(&Environment::start(setting, PRESENT.as_ref()).await?, builds).await
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn two_builds_contend_on_zookeeper() -> Result<()> {
     upgrade_the_clients_of(Backend::Zk).await
