@@ -151,6 +151,9 @@ pub enum Effect {
     /// An administrator deletes a record or ends a session. A successor may lead while the notification to the deposed
     /// leader is in flight.
     Deposes,
+    /// An administrator has a session's renewals refused. The contract holds, but a leader that learns of it gives up
+    /// its session, so a successor may lead before the old deadline.
+    RefusesRenewals,
 }
 
 /// One line of a history. Build it with [`Event::new`]; the [`Recorder`](super::Recorder) fills in the timestamps and

@@ -14,8 +14,8 @@ use crate::Backend;
 /// then stop, and one-way or two-way partitions of a member from all machines or only from its peers. Machine
 /// faults are power loss (also during a write), SIGKILL, SIGSTOP, suspend, graceful restarts, slow and full
 /// disks, and clock drift up to the allowed bound. An administrator also adds, replaces and removes members,
-/// and deletes the leader's record. A removed member returns with its old id and an empty disk, and must be
-/// refused.
+/// ends the leader's session, and deletes its record. A removed member returns with its old id and an empty
+/// disk, and must be refused.
 ///
 /// Each run checks the safety laws S1 to S6 and the liveness laws L1 to L5 of docs/safety.md. Every member
 /// must apply the same entry at each index and reach the same state, and no applied entry may be undone. A

@@ -186,6 +186,7 @@ pub(crate) enum Kind {
     ReplaceMember,
     RemoveMember,
     DeleteRecord,
+    EndSession,
     KillMajority,
     RollingRestart,
     LongPartition,
@@ -195,7 +196,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    const RAFT: [Self; 20] = [
+    const RAFT: [Self; 21] = [
         Self::PowerLoss,
         Self::PowerLossInWrite,
         Self::Kill,
@@ -216,9 +217,10 @@ impl Kind {
         Self::ReplaceMember,
         Self::RemoveMember,
         Self::DeleteRecord,
+        Self::EndSession,
     ];
 
-    const PAXOS: [Self; 18] = [
+    const PAXOS: [Self; 19] = [
         Self::PowerLoss,
         Self::Kill,
         Self::Drain,
@@ -233,6 +235,7 @@ impl Kind {
         Self::LateAnswers,
         Self::Mute,
         Self::DeleteRecord,
+        Self::EndSession,
         Self::KillMajority,
         Self::RollingRestart,
         Self::LongPartition,
@@ -269,6 +272,7 @@ impl Kind {
             Self::ReplaceMember => "replace-member",
             Self::RemoveMember => "remove-member",
             Self::DeleteRecord => "delete-record",
+            Self::EndSession => "end-session",
             Self::KillMajority => "kill-majority",
             Self::RollingRestart => "rolling-restart",
             Self::LongPartition => "long-partition",
@@ -279,7 +283,14 @@ impl Kind {
 
     /// Whether it is an administrator's action rather than a failure.
     pub(crate) fn is_administrative(self) -> bool {
-        matches!(self, Self::AddMember | Self::ReplaceMember | Self::RemoveMember | Self::DeleteRecord)
+        matches!(
+            self,
+            Self::AddMember
+                | Self::ReplaceMember
+                | Self::RemoveMember
+                | Self::DeleteRecord
+                | Self::EndSession
+        )
     }
 
     /// Whether it only applies to members.

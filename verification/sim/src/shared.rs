@@ -70,6 +70,8 @@ pub(crate) enum Task {
     Remove(u64),
     /// Delete the record of this election's leader.
     Delete(ElectionName),
+    /// End the session of this election's leader.
+    EndSession(ElectionName),
 }
 
 /// The administrator's task queue. It survives restarts of the administrator's process.

@@ -107,8 +107,13 @@ impl<'r> Truth<'r> {
                 run.at(campaign.began)
             ));
         }
+        // If a session ends before the response to a join arrives, the campaign joins again with a new record. The first
+        // may have led without its candidate's knowledge.
+        let is_disturbed =
+            run.faults.iter().any(|it| it.began <= campaign.ended && it.over >= campaign.began);
+        let may_have_rejoined = is_disturbed && !self.claims.contains_key(&token);
         match campaign.outcome {
-            Outcome::Won(won) if won != token => {
+            Outcome::Won(won) if won < token || won > token && !may_have_rejoined => {
                 Some(format!("{value:?} lead with token {token}, but it won with token {won}"))
             }
             _ => None,

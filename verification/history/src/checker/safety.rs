@@ -34,10 +34,16 @@ pub(super) fn mutual_exclusion(run: &Run<'_>, metadata: &RunMetadata) -> Vec<Vio
 /// on a renewal that the service did not honour.
 fn too_soon(run: &Run<'_>, old: &Claim, new: &Claim) -> Option<Violation> {
     let notified = old.failed.filter(|failure| !failure.lapsed)?;
+    let refuses = |injected: &FaultSpan| {
+        injected.fault.effect == Effect::RefusesRenewals
+            && injected.began <= notified.check.latest
+            && injected.over >= old.start.earliest
+    };
     if old.given_up.is_some_and(|given_up| given_up < notified.check.earliest)
         || new.start.latest >= old.promised
         || old.overlap(new).is_some()
         || run.is_deposed(old)
+        || run.faults.iter().any(refuses)
     {
         return None;
     }

@@ -1,4 +1,4 @@
-//! The simulated administrator, which removes members and deletes records. It retries each action until it
+//! The simulated administrator, which removes members and deposes leaders. It retries each action until it
 //! succeeds.
 
 use std::time::Duration;
@@ -11,7 +11,7 @@ use rand::rngs::StdRng;
 use tokio::time::sleep;
 
 use crate::journal::Recorder;
-use crate::scenario::Engine;
+use crate::scenario::{Engine, Kind};
 use crate::shared::{Shared, Task, wait_for_stop};
 
 /// Performs tasks in order until the process must stop.
@@ -33,7 +33,12 @@ pub(super) async fn run(
                 Task::Remove(member) => {
                     until_done(recorder, &mut rng, || admin.remove_member(member, false)).await?;
                 }
-                Task::Delete(election) => delete(&admin, &election, shared, recorder, &mut rng).await?,
+                Task::Delete(election) => {
+                    depose(&admin, &election, Kind::DeleteRecord, shared, recorder, &mut rng).await?
+                }
+                Task::EndSession(election) => {
+                    depose(&admin, &election, Kind::EndSession, shared, recorder, &mut rng).await?
+                }
             }
             shared.tasks.finish();
         }
@@ -58,11 +63,12 @@ where
     }
 }
 
-/// Deletes the leader's record, if there is a leader. The journal shows the fault as active until the group gives a
+/// Deposes the leader, if there is one. The journal shows the fault as active until the group gives a
 /// definite response: until then, an attempt that timed out may still take effect.
-async fn delete(
+async fn depose(
     admin: &Admin,
     election: &ElectionName,
+    kind: Kind,
     shared: &Shared,
     recorder: &Recorder,
     rng: &mut StdRng,
@@ -71,18 +77,29 @@ async fn delete(
     let Some((place, token)) = queue.first().and_then(|first| Some((first, first.token?))) else {
         return Ok(());
     };
+    let is_forced = kind == Kind::DeleteRecord;
     let fault = Fault {
         number: shared.journal.next_fault_number(),
-        kind: "delete-record".into(),
+        kind: kind.name().into(),
         target: place.id.clone(),
-        effect: Effect::Deposes,
+        effect: if is_forced { Effect::Deposes } else { Effect::RefusesRenewals },
         token: Some(token.get()),
         ..Fault::default()
     };
-    let record = |phase| shared.journal.fault_in(election.as_str(), recorder.time.now(), &fault, phase);
+    // A session takes part in every election.
+    let affected = if is_forced { std::slice::from_ref(election) } else { &shared.settings.elections[..] };
+    let record = |phase| {
+        affected
+            .iter()
+            .for_each(|it| shared.journal.fault_in(it.as_str(), recorder.time.now(), &fault, phase));
+    };
     record(Phase::Invoke);
     record(Phase::Info);
-    until_done(recorder, rng, || admin.force_remove(election, place)).await?;
+    if is_forced {
+        until_done(recorder, rng, || admin.force_remove(election, place)).await?;
+    } else {
+        until_done(recorder, rng, || admin.remove(election, place)).await?;
+    }
     record(Phase::Info);
     record(Phase::Ok);
     Ok(())

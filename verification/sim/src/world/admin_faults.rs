@@ -1,4 +1,4 @@
-//! Administrative faults: membership changes and deleted records.
+//! Administrative faults: membership changes, deleted records and ended sessions.
 
 use election_raft::Join;
 
@@ -12,17 +12,16 @@ use crate::shared::Task;
 const MIN_MEMBERS: usize = 2;
 
 impl World {
-    /// Starts a membership change or the deletion of a record.
+    /// Starts a membership change, or deposes a leader.
     pub(super) fn inject_administrative(&mut self, fault: &PlannedFault) {
         let members = self.shared.raft.members();
         // Forget removals that are complete.
         self.leaving.retain(|id| members.contains(id));
+        let elections = &self.shared.settings.elections;
+        let election = elections[fault.seed as usize % elections.len()].clone();
         match fault.kind {
-            Kind::DeleteRecord => {
-                let elections = &self.shared.settings.elections;
-                let election = elections[fault.seed as usize % elections.len()].clone();
-                self.ask(Task::Delete(election));
-            }
+            Kind::DeleteRecord => self.ask(Task::Delete(election)),
+            Kind::EndSession => self.ask(Task::EndSession(election)),
             Kind::AddMember => {
                 self.start_new_member(fault, Join::Request);
             }

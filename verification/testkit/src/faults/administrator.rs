@@ -83,7 +83,9 @@ impl Fault for Removal {
         // is ended: that also removes a leadership which the process wins after we read its record.
         let by_process = token.is_none() || self.what == Removed::Session;
         let target = format!("{worker}, record {}", record.key);
-        Ok(Aim { target, effect: Effect::Deposes, token, pid: worker.pid().filter(|_| by_process) })
+        let is_safe = self.what == Removed::Session && cluster.settings().backend.is_embedded();
+        let effect = if is_safe { Effect::RefusesRenewals } else { Effect::Deposes };
+        Ok(Aim { target, effect, token, pid: worker.pid().filter(|_| by_process) })
     }
 
     async fn inject(&mut self, cluster: &Cluster) -> Result<()> {

@@ -55,6 +55,15 @@ fn s5_leaders_are_seen_in_order() {
 }
 
 #[test]
+fn s5_a_campaign_that_a_fault_has_hit_may_have_had_an_earlier_record() {
+    let mut scenario = truth();
+    scenario.fault_on(Fault { kind: "cut".into(), ..Fault::default() }, 910, 990);
+    scenario.observes("o", 1, 800).sees("o", 1, 950, Candidacy("a", 1, 4)).sees("o", 1, 1001, A);
+    scenario.stops_observing("o", 1, 1002);
+    assert_eq!(broken(&scenario), []);
+}
+
+#[test]
 fn s5_only_true_states_are_seen() {
     let early = Candidacy("c", 1, 5);
     for (at, who, message) in [

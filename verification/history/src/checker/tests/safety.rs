@@ -70,6 +70,18 @@ fn s1_no_leader_starts_before_the_old_deadline_even_after_a_notification() {
 }
 
 #[test]
+fn s1_refused_renewals_excuse_an_early_successor_but_no_overlap() {
+    for (begins, law) in [(2102, vec![]), (1990, vec![Law::S1])] {
+        let mut scenario = Scenario::default();
+        scenario.campaigns(A, 900).campaigns(B, 950).leads(A, 1000, 2000);
+        scenario.fails(A, 2100, "SessionExpired").drops(A, 2101);
+        scenario.fault("end-session", Effect::RefusesRenewals, "a", 1900, 2102);
+        scenario.leads(B, begins, 4000).resigns(B, 4001).ends("a", 4500).ends("b", 4500);
+        assert_eq!(broken(&scenario), law, "b begins at {begins}");
+    }
+}
+
+#[test]
 fn s1_a_notification_noticed_after_the_deadline_is_no_violation() {
     let mut scenario = Scenario::default();
     scenario
