@@ -90,8 +90,8 @@ pub(super) fn job_parameters(grace: Option<Duration>, url: &str) -> Result<Vec<S
             ("ttl", url::duration("max_ttl", parameter(url, "max_ttl").as_deref().unwrap_or("15s"))?)
         }
         "paxos" | "paxos+tls" => ("ttl", Duration::from_secs(5)),
-        // The ZooKeeper servers' default limit. Asking for more would log a warning, which cron would mail.
-        "zk" | "zks" => ("ttl", Duration::from_secs(40)),
+        // The session timeout is twice the TTL, and stock servers grant at most 40 s.
+        "zk" | "zks" => ("ttl", Duration::from_secs(20)),
         _ => ("ttl", JOB_TTL),
     };
     let ttl = JOB_TTL.min(limit);
