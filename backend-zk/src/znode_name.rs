@@ -189,6 +189,9 @@ pub(crate) enum Position<'a> {
     },
 }
 
+// A waiter takes an empty `further` as proof that only one record is ahead.
+const _: () = assert!(MAX_FURTHER_AHEAD > 0);
+
 /// Returns the position of the record named `own`.
 pub(crate) fn position<'a>(children: &'a [String], own: &str) -> Position<'a> {
     let Some(sequence) = Sequence::of(own).filter(|_| children.iter().any(|child| child == own)) else {

@@ -294,7 +294,9 @@ async fn hang_disk(etcd: &Etcd, server: usize) -> Result<Process> {
     let pid = etcd.node(server).id().context("the server has stopped")?;
     let mut strace = Command::new("strace");
     strace.args(["-qqf", "-o/dev/null", "--trace=fdatasync", "--inject=fdatasync:delay_enter=600s"]);
-    let strace = Process::start(strace.arg(format!("--attach={pid}")), |_| ())?;
+    // Delay only the Raft log. If the database hung too, so would the heartbeats.
+    let log = etcd.folder().join(format!("n{server}/member/wal/{0:016}-{0:016}.wal", 0));
+    let strace = Process::start(strace.arg("-P").arg(log).arg(format!("--attach={pid}")), |_| ())?;
     let client = Client::connect([format!("http://{}", etcd.endpoints()[server])], None).await?;
     let write = async || timeout(Duration::from_secs(1), client.kv_client().put("key", "", None)).await;
     eventually("a write that hangs", async || Ok(write().await.is_err())).await?;

@@ -199,7 +199,7 @@ async fn step_down_while_disk_hangs(ctx: &NodeContext) {
 
 /// Keeps trying to transfer the Raft leadership while committed entries are not applied. Never returns.
 ///
-/// The task that applies entries also reads and installs snapshots. If that hangs, the log and the heartbeats go on, but
+/// The task that applies entries also reads and installs snapshots. If that hangs, the log and the heartbeats continue, but
 /// waiters and observers hear of no change.
 async fn step_down_while_state_lags(ctx: &NodeContext) {
     let progress = || {
