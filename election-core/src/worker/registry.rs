@@ -88,7 +88,13 @@ impl Registry {
         }
         let (progress, alive) = Default::default();
         let worker = Arc::new(Registration { election, progress, alive });
-        workers.all.retain(|worker| worker.strong_count() > 0);
+        // Forget ended workers only when the list is full, and then leave room for as many again.
+        if workers.all.len() == workers.all.capacity() {
+            workers.all.retain(|worker| worker.strong_count() > 0);
+            let running = workers.all.len();
+            workers.all.shrink_to(running * 2);
+            workers.all.reserve(running);
+        }
         workers.all.push(Arc::downgrade(&worker));
         Ok(worker)
     }
@@ -224,5 +230,27 @@ pub(crate) struct Awaited<'a>(pub(crate) &'a Progress);
 impl Drop for Awaited<'_> {
     fn drop(&mut self) {
         self.0.0.send_modify(|state| state.awaited -= 1);
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[tokio::test]
+    async fn ended_workers_are_forgotten_without_a_scan_for_each_new_one() -> Result<()> {
+        let registry = Registry::new(Handle::current(), Duration::ZERO, None);
+        let register = || registry.register(ElectionName::new("e")?);
+        let _running = (0..1000).map(|_| register()).collect::<Result<Vec<_>>>()?;
+        let listed = || registry.workers.lock().all.len();
+        let mut scans = 0;
+        for _ in 0..10_000 {
+            let before = listed();
+            drop(register()?);
+            scans += usize::from(listed() <= before);
+            assert!(listed() <= 4000);
+        }
+        assert!(scans <= 11, "{scans}");
+        Ok(())
     }
 }
