@@ -61,7 +61,7 @@ pub(super) async fn campaign_and_yield<B: Backend>(
             // Boxed, to keep the campaign's future small in the common case where it does not have to wait.
             tokio::select! {
                 biased;
-                other = Box::pin(negotiator.requeue_requested(&candidate, since)) => Ok(other),
+                reason = Box::pin(negotiator.requeue_requested(&candidate, since)) => Ok(reason),
                 deadlock = Box::pin(supervisor::leads(shared, election)) => Err(deadlock),
             }
         };
@@ -69,9 +69,9 @@ pub(super) async fn campaign_and_yield<B: Backend>(
             biased;
             _ = candidate.unfit() => {}
             won = campaign(shared, election, candidate.clone(), move |negotiator| _ = behind.send(negotiator)) => return won,
-            other = requeue => {
-                let other = other?;
-                tracing::info!(%election, to = other, "going to the back of the queue, because of a transfer or another candidate's priority");
+            reason = requeue => {
+                let reason = reason?;
+                tracing::info!(%election, reason, "going to the back of the queue");
             }
         }
     }

@@ -392,7 +392,8 @@ impl<'a> Goal<'a> {
                             it ignores requests to step down";
         match (self, place_of(queue, self.key())) {
             (Self::Target(target), Some(2..)) => format!(
-                "{:?}, which precedes {:?} in the queue, has not moved to the back: one of the two candidates is dead or hangs",
+                "{:?}, which precedes {:?} in the queue, has not moved to the back: one of the two candidates is dead or hangs, or \
+                 the timeout is too short for a queue of this length",
                 queue[1].id, target.id
             ),
             (Self::Target(target), Some(1)) => {

@@ -2,7 +2,7 @@
 //!
 //! A candidate *yields* by stepping down as the leader, or by going to the back of the queue. A [`Request`]
 //! to yield has no effect by itself, and its sender repeats it for as long as necessary. The receiver first
-//! reads the queue to check that the request is justified, so a late or duplicate request is harmless. Only
+//! checks that the request is justified, so a late request at worst costs a candidate its place. Only
 //! the candidate that would move forward sends requests, and it sends them from the application's task. So a
 //! candidate that is dead, partitioned or hung displaces no other candidate.
 //!
@@ -17,6 +17,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::time::{Instant, sleep, sleep_until};
 
 use super::shared::Shared;
@@ -28,11 +29,15 @@ use crate::stop_reason::StepDown;
 use crate::util::backoff::Backoff;
 use crate::util::log_throttle::should_log;
 
+/// How many requests to requeue a candidate has in flight.
+const CONCURRENT_REQUESTS: usize = 32;
+
 /// A request to yield. The receiver ignores requests that it cannot parse.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum Request<'a> {
-    /// Asks a waiting candidate to go to the back of the queue, behind the candidacy with this key.
-    Requeue(&'a str),
+    /// Asks a waiting candidate to go to the back of the queue, behind the candidacy with this key and priority.
+    /// The priority saves the receiver a listing of the queue.
+    Requeue(&'a str, Option<u64>),
     /// Asks the leader to step down for the next candidacy, which has this key. An empty key means any
     /// successor.
     StepDown(&'a str),
@@ -50,7 +55,7 @@ impl<'a> Request<'a> {
     pub(super) fn parse(text: &'a str) -> Option<Self> {
         let mut words = text.split(' ');
         match (words.next()?, words.next().unwrap_or_default()) {
-            ("requeue", key) => Some(Self::Requeue(key)),
+            ("requeue", key) => Some(Self::Requeue(key, words.next().and_then(|word| word.parse().ok()))),
             ("step-down", key) => Some(Self::StepDown(key)),
             ("advance", _) => Some(Self::Advance),
             ("rebalance", _) => Some(Self::Turn),
@@ -64,7 +69,8 @@ impl<'a> Request<'a> {
 impl fmt::Display for Request<'_> {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Requeue(key) => write!(f, "requeue {key}"),
+            Self::Requeue(key, None) => write!(f, "requeue {key}"),
+            Self::Requeue(key, Some(priority)) => write!(f, "requeue {key} {priority}"),
             Self::StepDown("") => f.write_str("step-down"),
             Self::StepDown(key) => write!(f, "step-down {key}"),
             Self::Advance => f.write_str("advance"),
@@ -163,18 +169,19 @@ impl<B: Backend> Negotiator<B> {
     }
 
     /// Sends and answers requests for a candidate that has been waiting in the queue `since` the given time.
-    /// Returns when this candidate should go to the back of the queue, with the id of the candidate it yields
-    /// to.
-    pub(super) async fn requeue_requested(&self, candidate: &Candidate, since: Instant) -> String {
+    /// Returns when this candidate should go to the back of the queue, with the reason.
+    pub(super) async fn requeue_requested(&self, candidate: &Candidate, since: Instant) -> &'static str {
         let answer = async {
             loop {
                 let answered = match Request::parse(&self.mailbox.next().await) {
-                    Some(Request::Requeue(key)) => self.may_pass(key).await,
-                    Some(Request::Advance) => self.advance_by_transfer().await.map(|()| None),
+                    Some(Request::Requeue(key, priority)) => {
+                        self.reason_to_requeue(candidate, key, priority).await
+                    }
+                    Some(Request::Advance) => self.advance_by_transfer(candidate).await.map(|()| None),
                     _ => Ok(None),
                 };
                 match answered {
-                    Ok(Some(id)) => return id,
+                    Ok(Some(why)) => return why,
                     Ok(None) => {}
                     Err(error) => warn(&error),
                 }
@@ -182,42 +189,51 @@ impl<B: Backend> Negotiator<B> {
         };
         tokio::select! {
             biased;
-            id = answer => id,
+            why = answer => why,
             never = self.advance_by_priority(candidate, since), if candidate.priority() > 0 => never,
         }
     }
 
-    /// Returns the id of the candidacy with this key, if that candidacy waits behind ours and is entitled to
-    /// overtake it, through a higher priority or a transfer.
-    async fn may_pass(&self, key: &str) -> Result<Option<String>> {
+    /// Returns why the candidacy with this key is entitled to overtake ours, if it is.
+    ///
+    /// The sender has seen this candidacy ahead of its own, and two candidacies never change their order. So the queue need
+    /// not be listed, which would make the cost of moving many candidates quadratic.
+    async fn reason_to_requeue(
+        &self,
+        own: &Candidate,
+        key: &str,
+        mut priority: Option<u64>,
+    ) -> Result<Option<&'static str>> {
         let target = self.transfer().await;
-        // The target of a transfer does not yield. The request may come from a candidate with a higher
-        // priority, and have been sent before the transfer began.
-        if matches!(&target, Ok(Some(target)) if *target == self.key) && self.is_suspended().await {
-            return Ok(None);
-        }
-        let is_transfer = target.map(|target| target.is_some_and(|target| target == key));
-        let queue = self.shared.list(&self.election).await?;
-        match (place_of(&queue, &self.key), place_of(&queue, key)) {
-            // At position 0, this candidacy has been elected since the request was sent, so it must not
-            // requeue.
-            (Some(own @ 1..), Some(other)) if own < other => {
-                let may_pass = queue[other].priority > queue[own].priority || is_transfer?;
-                Ok(may_pass.then(|| queue[other].id.clone()))
+        match &target {
+            Ok(Some(target)) if target == key => {
+                return Ok(Some("another candidate is the target of a transfer"));
             }
-            _ => Ok(None),
+            // The target of a transfer does not yield. The request may come from a candidate with a higher
+            // priority, and have been sent before the transfer began.
+            Ok(Some(target)) if *target == self.key && self.is_suspended().await => return Ok(None),
+            _ => {}
         }
+        if priority.is_none() {
+            let queue = self.shared.list(&self.election).await?;
+            priority = place_of(&queue, key).map(|place| queue[place].priority);
+        }
+        // Priorities need no permission on the transfer lock, so they apply even if it could not be read.
+        if priority > Some(own.priority()) {
+            return Ok(Some("another candidate has a higher priority"));
+        }
+        target.map(|_| None)
     }
 
     /// If this candidacy is the target of a transfer, asks the candidates ahead to requeue or to step down.
-    async fn advance_by_transfer(&self) -> Result<()> {
+    async fn advance_by_transfer(&self, candidate: &Candidate) -> Result<()> {
         if !self.is_transfer_to(&self.key).await? {
             return Ok(());
         }
         match self.ahead().await?.as_deref() {
             None | Some([]) => Ok(()),
             Some([leader]) => self.send(leader, Request::StepDown(&self.key)).await,
-            Some([_, waiting @ ..]) => self.ask_to_requeue(waiting.iter().collect()).await,
+            Some([_, waiting @ ..]) => self.ask_to_requeue(candidate, waiting.iter().collect()).await,
         }
     }
 
@@ -234,13 +250,18 @@ impl<B: Backend> Negotiator<B> {
             sleep_until(may_pass).await;
         }
         let mut backoff = Backoff::new(ttl / 100, ttl);
+        let mut may_defer = true;
         loop {
             let step = async {
                 let Some(ahead) = self.ahead().await? else { return Ok(()) };
-                match Step::next(candidate, &ahead, preemption, Instant::now() >= may_pass) {
+                match Step::next(candidate, &ahead, preemption, Instant::now() >= may_pass, may_defer) {
                     Step::Done => pending().await,
                     Step::Wait => {}
                     Step::WaitForTtl => sleep_until(may_pass).await,
+                    Step::Defer => {
+                        sleep(ttl).await;
+                        may_defer = false;
+                    }
                     Step::WaitAsNext(time) => {
                         sleep(time).await;
                         sleep_until(may_pass).await;
@@ -248,7 +269,7 @@ impl<B: Backend> Negotiator<B> {
                         backoff.reset();
                     }
                     Step::Pass(_) | Step::Preempt(_) if self.is_suspended().await => {}
-                    Step::Pass(lower) => self.ask_to_requeue(lower).await?,
+                    Step::Pass(lower) => self.ask_to_requeue(candidate, lower).await?,
                     Step::Preempt(leader) => self.send(leader, Request::StepDown(&self.key)).await?,
                 }
                 Ok(())
@@ -262,10 +283,12 @@ impl<B: Backend> Negotiator<B> {
 
     /// Asks the `waiting` candidates to requeue, highest priority first, so that they are likely to rejoin in
     /// priority order.
-    async fn ask_to_requeue(&self, mut waiting: Vec<&CandidateStatus>) -> Result<()> {
+    async fn ask_to_requeue(&self, own: &Candidate, mut waiting: Vec<&CandidateStatus>) -> Result<()> {
         waiting.sort_by_key(|candidate| Reverse(candidate.priority));
-        for candidate in waiting {
-            self.send(candidate, Request::Requeue(&self.key)).await?;
+        let request = Request::Requeue(&self.key, Some(own.priority()));
+        for equals in waiting.chunk_by(|a, b| a.priority == b.priority) {
+            let sends: Vec<_> = equals.iter().map(|candidate| self.send(candidate, request)).collect();
+            stream::iter(sends).buffered(CONCURRENT_REQUESTS).try_collect::<()>().await?;
         }
         Ok(())
     }
@@ -318,6 +341,9 @@ enum Step<'a> {
     Wait,
     /// The candidate has not been queued for one TTL yet, so its priority does not count.
     WaitForTtl,
+    /// A candidate ahead is about to move the same candidates. If all asked them, the requests would grow quadratically. Ours
+    /// asks only if they have not moved after a TTL.
+    Defer,
     /// The candidate is next in line, and must remain so for this long before it preempts the leader.
     WaitAsNext(Duration),
     /// The candidate asks these waiting candidates to go to the back of the queue.
@@ -334,11 +360,18 @@ impl<'a> Step<'a> {
         ahead: &'a [CandidateStatus],
         preemption: Preemption,
         may_pass: bool,
+        may_defer: bool,
     ) -> Self {
         let is_lower = |other: &&CandidateStatus| other.yields() && other.priority < candidate.priority();
-        let lower: Vec<_> = ahead.iter().skip(1).filter(is_lower).collect();
-        if !lower.is_empty() {
-            return if may_pass { Self::Pass(lower) } else { Self::WaitForTtl };
+        let waiting = ahead.get(1..).unwrap_or_default();
+        if waiting.iter().any(|other| is_lower(&other)) {
+            let is_peer = |other: &CandidateStatus| may_defer && other.priority >= candidate.priority();
+            let behind_peers = waiting.rsplit(is_peer).next().unwrap_or_default();
+            return match Vec::from_iter(behind_peers.iter().filter(is_lower)) {
+                _ if !may_pass => Self::WaitForTtl,
+                lower if lower.is_empty() => Self::Defer,
+                lower => Self::Pass(lower),
+            };
         }
         match (ahead.first().filter(is_lower), preemption) {
             (None, _) | (_, Preemption::Never) => Self::Done,

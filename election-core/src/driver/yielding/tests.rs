@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::future::pending;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicUsize, Ordering::SeqCst};
 use std::time::Duration;
 
 use rand::rngs::StdRng;
@@ -15,7 +16,9 @@ use crate::clock::TokioClock;
 use crate::error::ErrorExt;
 use crate::memory::Service;
 use crate::util::mutex::Mutex;
-use crate::{Candidate, CandidateStatus, Coordinator, ErrorKind, Health, LeadershipHandle, memory};
+use crate::{
+    Candidate, CandidateStatus, Coordinator, ErrorKind, Health, LeadershipHandle, Operation, memory,
+};
 
 const TTL: Duration = Duration::from_secs(10);
 const SECOND: Duration = Duration::from_secs(1);
@@ -183,6 +186,63 @@ async fn with_a_build_number_as_priority_a_deployment_changes_the_leader_at_most
             }
         }
         assert_eq!(world.led().len() - 1, changes, "{:?}", world.led());
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn overtaking_by_priority_takes_a_few_requests_for_each_candidate() {
+    for count in [5, 50] {
+        let mut world = World::new();
+        world.start(candidate("leader", 1)).await;
+        for n in 0..count * 2 {
+            world.start(candidate(&n.to_string(), u64::from(n >= count))).await;
+        }
+        let requests = Arc::new(AtomicUsize::new(0));
+        for (process, _) in world.workers.values() {
+            let requests = requests.clone();
+            // Requests take time, so all candidates with a priority see the others ahead.
+            memory::delay_requests(process, |_| SECOND / 2);
+            memory::fail_requests(process, move |operation| {
+                requests.fetch_add(usize::from(operation != Operation::Renew), SeqCst);
+                None
+            });
+        }
+        sleep(TTL * 5).await;
+        assert!(world.queue().await.is_sorted_by(|a, b| a.priority >= b.priority));
+        assert!(requests.load(SeqCst) < count * 12, "{requests:?} requests for {count} candidates");
+    }
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_candidate_overtakes_although_its_peer_ahead_hangs() {
+    let mut world = World::new();
+    world.start(candidate("leader", 1)).await;
+    world.start(candidate("low", 0)).await;
+    let elector = world.operator.elector("e").unwrap();
+    // The campaign is not polled after this.
+    let mut hung = elector.campaign(candidate("hangs", 1));
+    timeout(SECOND, &mut hung).await.unwrap_err();
+    world.start(candidate("high", 1)).await;
+    sleep(TTL * 3).await;
+    assert!(world.queue().await.iter().map(|it| &it.id).eq(["leader", "hangs", "high", "low"]));
+}
+
+#[tokio::test(start_paused = true)]
+async fn a_request_to_requeue_needs_a_higher_priority() {
+    let mut world = World::new();
+    world.start(candidate("leader", 5)).await;
+    world.start(candidate("asked", 1)).await;
+    world.start(candidate("high", 2)).await;
+    let (operator, election) = (world.operator.driver.clone(), crate::ElectionName::new("e").unwrap());
+    let shared = (operator as Arc<dyn std::any::Any + Send + Sync>).downcast().unwrap();
+    let queue = world.queue().await;
+    let key = queue[2].key.as_deref().unwrap();
+    // A request without a priority is checked against the queue.
+    for (key, priority, second) in [(key, Some(1), "asked"), ("gone", None, "asked"), (key, None, "high")] {
+        let request = super::Request::Requeue(key, priority);
+        super::send::<memory::Memory>(&shared, &election, &queue[1], request).await.unwrap();
+        sleep(SECOND).await;
+        assert_eq!(world.queue().await[1].id, second);
     }
 }
 
