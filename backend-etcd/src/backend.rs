@@ -1,10 +1,10 @@
 //! Implements the [`Backend`] trait for etcd.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{Backend, BackendConfig, LeaderFeed, Mutex, Revoke, Sessions};
+use election_core::backend::{Backend, BackendConfig, LeaderFeed, ListedQueue, Mutex, Revoke, Sessions};
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
 };
@@ -66,7 +66,15 @@ impl Backend for Etcd {
     }
 
     async fn list(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Vec<CandidateStatus>> {
-        observe::list(self, sessions, election).await
+        listing::queue(self, election, newest_own_record(sessions)).await
+    }
+
+    async fn read_queues(
+        &self,
+        sessions: &Sessions<Self>,
+        elections: &[ElectionName],
+    ) -> Result<HashMap<ElectionName, ListedQueue>> {
+        listing::queues(self, elections, newest_own_record(sessions)).await
     }
 
     async fn follow(
@@ -96,6 +104,14 @@ impl Backend for Etcd {
     async fn checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
         let read = checkpoint::read(self, election, newest_own_record(sessions));
         Ok(self.servers.limited_read(self.timeouts(), read).await?.0)
+    }
+
+    async fn read_checkpoints(
+        &self,
+        sessions: &Sessions<Self>,
+        elections: &[ElectionName],
+    ) -> Result<HashMap<ElectionName, Checkpoint>> {
+        checkpoint::read_many(self, elections, newest_own_record(sessions)).await
     }
 
     async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {

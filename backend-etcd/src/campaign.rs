@@ -29,9 +29,9 @@ use crate::checkpoint::CheckpointAccess;
 use crate::error;
 use crate::eviction::evict_ahead;
 use crate::lease::Lease;
-use crate::record::{self, Record};
+use crate::record::{self, Record, RecordId, Slot};
 use crate::renewal::move_all;
-use crate::requests::{self, Created, Deleted, Position, Predecessor};
+use crate::requests::{self, Created, Deleted, NewRecord, Position, Predecessor};
 use crate::servers::Timeouts;
 use crate::session::{Key, Session};
 use crate::shared::Etcd;
@@ -96,6 +96,10 @@ impl OwnKey {
     /// Returns the record. Panics if the candidate has not joined.
     pub(crate) fn record(&self) -> &Arc<Record> {
         self.record.get().expect("the join has succeeded")
+    }
+
+    fn slot(&self) -> Slot {
+        Slot::of(&self.election)
     }
 
     /// Returns a lease for the record, and keeps it from being revoked.
@@ -177,8 +181,14 @@ impl CandidateRecord for OwnKey {
             }
             Err(error) => return Break(Err(error)),
         };
-        let request = (prefix.as_slice(), self.key.key.as_slice(), self.value.as_ref(), lease);
-        let error = match requests::create(servers, Timeouts::once(timeouts.attempt), request).await {
+        let record = NewRecord { prefix: &prefix, key: &self.key.key, value: &self.value, lease };
+        // A retry goes alone, because its key may exist, which would fail the whole batch.
+        let created = if is_first_attempt {
+            self.session.batches.create(servers, timeouts.attempt, self.slot(), record).await
+        } else {
+            Box::pin(requests::create(servers, Timeouts::once(timeouts.attempt), record)).await
+        };
+        let error = match created {
             Ok(created) => return Break(self.register(created).await),
             Err(error) => error,
         };
@@ -233,7 +243,7 @@ impl CandidateRecord for OwnKey {
     }
 
     fn key(&self) -> String {
-        self.session.mailbox.candidacy(self.record().created)
+        self.session.mailboxes.name(self.slot()).candidacy(self.record().created)
     }
 
     fn mailbox(&self) -> &Mailbox {
@@ -250,9 +260,14 @@ impl CandidateRecord for OwnKey {
         }
         let servers = &self.etcd.servers;
         let timeouts = self.etcd.timeouts();
-        let once = Timeouts::once(timeouts.attempt);
-        let deleted = requests::delete(servers, Operation::Resign, once, &self.key.key).await;
         let Attempts { delete_uncertain, is_reusable, .. } = *self.attempts.lock();
+        // A retry goes alone, so that it does not depend on what has made the batch fail.
+        let deleted = if delete_uncertain {
+            let once = Timeouts::once(timeouts.attempt);
+            Box::pin(requests::delete(servers, Operation::Resign, once, &self.key.key)).await
+        } else {
+            self.session.batches.delete(servers, timeouts.attempt, self.slot(), &self.key.key).await
+        };
         // This process may have deleted the record indirectly, by revoking its lease. A renewal may leave a
         // record that is being deleted on the old lease, and then revoke that lease. Closing the session
         // also revokes the lease.
@@ -306,7 +321,7 @@ impl OwnKey {
             // older record exists, so after the predecessor's deletion we only need to check that our own
             // record still exists. Look the predecessor up now, while it is still registered with the
             // session.
-            let local = self.session.record(ahead.created);
+            let local = self.session.record(RecordId { created: ahead.created, slot: self.slot() });
             let id = record::candidate_id(&prefix, &ahead.key).unwrap_or_default();
             let token = FencingToken::new(ahead.created.unsigned_abs());
             let deleted_at = log_waiting(self.election.as_str(), id, token, async {

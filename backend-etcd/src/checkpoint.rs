@@ -10,6 +10,7 @@
 //! - The mod revision of the checkpoint. Every save changes it, so a delayed save cannot overwrite a later
 //!   save (C3).
 
+use std::collections::HashMap;
 use std::sync::atomic::{AtomicI64, Ordering::SeqCst};
 
 use bytes::Bytes;
@@ -61,6 +62,22 @@ pub(crate) async fn read(etcd: &Etcd, election: &ElectionName, not_before: i64) 
     }
     let Some(kv) = response.kvs().first() else { return Ok((Checkpoint::default(), 0)) };
     Ok((decode(kv.value()).ok_or_else(|| unreadable(&key, kv.value()))?, kv.mod_revision()))
+}
+
+/// Like [`read`], for many elections. Leaves out the checkpoints that cannot be read.
+pub(crate) async fn read_many(
+    etcd: &Etcd,
+    elections: &[ElectionName],
+    not_before: i64,
+) -> Result<HashMap<ElectionName, Checkpoint>> {
+    let key = |election: &ElectionName| key(etcd, election.as_str()).into_bytes();
+    let reads =
+        requests::get_each(&etcd.servers, etcd.timeouts(), elections, key, GetOptions::new(), not_before);
+    let checkpoints = reads.await?.into_iter().filter_map(|(election, read)| {
+        let checkpoint = read.kvs().first().map_or(Some(Checkpoint::default()), |kv| decode(kv.value()))?;
+        Some((election.clone(), checkpoint))
+    });
+    Ok(checkpoints.collect())
 }
 
 /// Returns the names of the elections that have a checkpoint.

@@ -10,11 +10,12 @@
 //! | successful renewal, which extends the leader's deadline | a keep-alive, and then a commit in the Raft term in which the lease was granted; otherwise the keys are moved to a new lease |
 //! | eviction, with a TTL below the server's shortest lease | each renewal also writes `<root>/.sessions/<id>`, which the session's keys name as `,s=<id>,t=<TTL>`; a successor deletes the preceding key if that one has not changed for the TTL |
 //! | resign | delete the key |
+//! | batch | one transaction for the concurrent joins and resignations of up to 64 elections, whose new keys share a create revision |
 //! | wait | watch the preceding key; after its deletion, read the queue again if older keys may remain |
 //! | observe | a watch on the prefix, one per election and process |
 //! | checkpoint | the key `<root>/.checkpoints/<election>`, without a lease: a line with the token, then the value |
 //! | save | a transaction that compares the create revision of the leader's key and the mod revision of the checkpoint |
-//! | request to step down or requeue | a put of `<root>/.mailboxes/<mailbox>` on the sender's lease; each session watches its own mailbox key for these requests |
+//! | request to step down or requeue | a put of `<root>/.mailboxes/<mailbox>` on the sender's lease; each session watches the prefix of its own mailboxes |
 //!
 //! The key layout is the same as in Go's `concurrency.Election` and `etcdctl elect`, so their candidates can
 //! share an election with this library's: `etcdctl elect /election/billing` competes with
@@ -31,7 +32,7 @@
 //!
 //! With several servers in the URL, a process also reads one key at least every 2 s, to notice a server that lags.
 //!
-//! Each campaign, resignation and checkpoint save writes one revision. etcd keeps old revisions until it compacts, which
+//! Each campaign, resignation and checkpoint save writes at most one revision. etcd keeps old revisions until it compacts, which
 //! by default it never does, so enable `--auto-compaction-retention=10m` if those are frequent.
 //!
 //! This backend avoids three known problems of Go's `concurrency` package: candidates that stay queued after a failed
@@ -62,6 +63,7 @@
 
 mod address_check;
 mod backend;
+mod batch;
 mod campaign;
 mod checkpoint;
 mod compaction;

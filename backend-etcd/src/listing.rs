@@ -1,15 +1,73 @@
-//! Lists the leaders of all elections, and watches an election's queue for changes.
+//! Lists queues and the leaders of all elections, and watches an election's queue for changes.
 
 use std::collections::{BTreeMap, HashMap};
 
 use bytes::Bytes;
-use election_core::{ElectionName, FencingToken, Leader, Loss, Operation, Result};
+use election_core::backend::ListedQueue;
+use election_core::{CandidateStatus, ElectionName, FencingToken, Leader, Loss, Operation, Result};
 use etcd_client::{GetOptions, KeyValue};
 use tokio::sync::{Notify, mpsc};
 
+use crate::mailbox::MailboxName;
+use crate::observe::leader;
 use crate::shared::Etcd;
 use crate::watch::{Change, KeyRange, Put, WatchEvent, WatchSpec};
 use crate::{error, record, requests};
+
+/// Lists a queue at a revision that is at least `not_before`.
+pub(crate) async fn queue(
+    etcd: &Etcd,
+    election: &ElectionName,
+    not_before: i64,
+) -> Result<Vec<CandidateStatus>> {
+    let prefix = record::prefix(&etcd.config.root, election);
+    let timeouts = etcd.timeouts();
+    let listed = requests::list(&etcd.servers, timeouts, &prefix);
+    let (revision, listed) = etcd.servers.limited_read(timeouts, listed).await?;
+    if revision < not_before {
+        return Err(requests::stale(Operation::Observe));
+    }
+    Ok(statuses(&prefix, &listed))
+}
+
+/// Like [`queue`], for many elections. Leaves out the long queues, and those that etcd refuses.
+pub(crate) async fn queues(
+    etcd: &Etcd,
+    elections: &[ElectionName],
+    not_before: i64,
+) -> Result<HashMap<ElectionName, ListedQueue>> {
+    let prefix = |election: &ElectionName| record::prefix(&etcd.config.root, election);
+    let options = GetOptions::new().with_prefix().with_limit(requests::VALUES_PER_READ);
+    let reads =
+        requests::get_each(&etcd.servers, etcd.timeouts(), elections, prefix, options, not_before).await?;
+    let mut queues = HashMap::new();
+    for (election, mut read) in reads.into_iter().filter(|(_, read)| !read.more()) {
+        let (prefix, mut records) = (prefix(election), read.take_kvs());
+        records.retain(|kv| requests::is_candidate(&prefix, kv));
+        records.sort_by_key(KeyValue::create_revision);
+        queues.insert(
+            election.clone(),
+            ListedQueue { candidates: statuses(&prefix, &records), leader_session: None },
+        );
+    }
+    Ok(queues)
+}
+
+/// Converts the records of a queue, which must be in order.
+fn statuses(prefix: &[u8], records: &[KeyValue]) -> Vec<CandidateStatus> {
+    let status = |(index, kv): (usize, &KeyValue)| {
+        let Leader { id, value, token, .. } =
+            leader(prefix, kv.key(), kv.create_revision(), Bytes::copy_from_slice(kv.value()));
+        let status = CandidateStatus::new(id, value, (index == 0).then_some(token));
+        match MailboxName::from_fields(record::fields(prefix, kv.key())) {
+            Some((mailbox, attributes)) => {
+                status.with_key(mailbox.candidacy(kv.create_revision()), attributes)
+            }
+            None => status,
+        }
+    };
+    records.iter().enumerate().map(status).collect()
+}
 
 /// Reads the leaders of the elections whose names begin with `prefix`, at one revision that is at least `not_before`.
 pub(crate) async fn leaders(

@@ -1,6 +1,6 @@
-//! Delivers requests to yield, which ask a leader to step down or a waiting candidate to requeue. Each
-//! session watches one mailbox key, `<root>/.mailboxes/<name>`, and includes that name in the keys of its
-//! records.
+//! Delivers requests to yield, which ask a leader to step down or a waiting candidate to requeue. The key of each
+//! record names a mailbox, which is the key `<root>/.mailboxes/<name>`. A session has one mailbox for each [`Slot`], and
+//! watches their common prefix.
 //!
 //! A sender puts the value `<create revision of the record> <request>` in the mailbox. A watch reports every
 //! put, so requests to different records do not overwrite each other. The mailbox key is attached to the
@@ -13,20 +13,39 @@ use election_core::{ErrorKind, Operation, Result};
 use etcd_client::{GetOptions, PutOptions, Txn, TxnOp};
 use tokio::sync::mpsc;
 
+use crate::record::{RecordId, Slot};
 use crate::shared::Etcd;
-use crate::watch::{KeyRange, WatchEvent, WatchSpec};
+use crate::watch::{Change, KeyRange, WatchEvent, WatchSpec};
 use crate::{error, record, requests};
 
-/// The random name of a session's mailbox. If two sessions pick the same name, no harm is done: each session
-/// ignores requests for the other's records.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) struct MailboxName(u32);
+/// The mailboxes of a session, whose names begin with the same three random bytes. If two sessions pick the same bytes, no
+/// harm is done: each session ignores requests for the other's records.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Mailboxes([u8; 3]);
 
-impl MailboxName {
+impl Mailboxes {
     pub(crate) fn random() -> Self {
         Self(rand::random())
     }
 
+    pub(crate) fn name(self, Slot(slot): Slot) -> MailboxName {
+        let [a, b, c] = self.0;
+        MailboxName(u32::from_be_bytes([a, b, c, slot]))
+    }
+}
+
+/// Formats the common prefix of the names.
+impl fmt::Display for Mailboxes {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        self.0.iter().try_for_each(|byte| write!(f, "{byte:02x}"))
+    }
+}
+
+/// The name of a mailbox. Together with a create revision, it identifies one record.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) struct MailboxName(u32);
+
+impl MailboxName {
     fn parse(name: &str) -> Option<Self> {
         u32::from_str_radix(name, 16).ok().map(Self)
     }
@@ -75,21 +94,24 @@ pub(crate) async fn send(etcd: &Etcd, lease: i64, to: &str, request: &str) -> Re
     sent.map(|_| permit.answered()).map_err(error::advise_grant("readwrite", &prefix))
 }
 
-/// Watches the mailbox from revision `from`, and calls `deliver` for each request. The arguments are the
-/// create revision of the record that the request is addressed to, and the request's text.
-pub(crate) async fn receive(etcd: &Etcd, name: MailboxName, mut from: i64, deliver: impl Fn(i64, &str)) -> ! {
+/// Watches the mailboxes from revision `from`, and calls `deliver` with the receiver and the text of each request.
+pub(crate) async fn receive(
+    etcd: &Etcd,
+    own: Mailboxes,
+    mut from: i64,
+    deliver: impl Fn(RecordId, &str),
+) -> ! {
     let prefix = prefix(etcd);
     loop {
         let (sender, mut events) = mpsc::unbounded_channel();
-        let key = format!("{prefix}{name}").into_bytes();
-        let spec = WatchSpec { key: key.clone(), range: KeyRange::Key, from, deletes_only: false };
+        let key = format!("{prefix}{own}").into_bytes();
+        let spec = WatchSpec { key: key.clone(), range: KeyRange::Prefix, from, deletes_only: false };
         let _watch = etcd.watches.watch_passively(spec, move |event| drop(sender.send(event)));
         loop {
             match events.recv().await {
                 Some(WatchEvent::Changes(changes)) => {
-                    let puts = changes.iter().filter_map(|change| change.put.as_ref());
-                    for (created, request) in puts.filter_map(|put| parse_request(&put.value)) {
-                        deliver(created, request);
+                    for (id, request) in changes.iter().filter_map(|change| parse_request(&key, change)) {
+                        deliver(id, request);
                     }
                 }
                 Some(WatchEvent::Watching(_)) => etcd.is_mailbox_denied.store(false, Relaxed),
@@ -104,7 +126,7 @@ pub(crate) async fn receive(etcd: &Etcd, name: MailboxName, mut from: i64, deliv
                         Operation::Observe,
                         etcd.timeouts(),
                         &key,
-                        GetOptions::new(),
+                        GetOptions::new().with_prefix(),
                     );
                     let is_denied =
                         read.await.is_err_and(|error| error.kind() == ErrorKind::PermissionDenied);
@@ -125,9 +147,11 @@ pub(crate) async fn receive(etcd: &Etcd, name: MailboxName, mut from: i64, deliv
     }
 }
 
-fn parse_request(value: &[u8]) -> Option<(i64, &str)> {
-    let (created, request) = std::str::from_utf8(value).ok()?.split_once(' ')?;
-    Some((created.parse().ok()?, request))
+/// Decodes a put to a mailbox whose key begins with `prefix`.
+fn parse_request<'a>(prefix: &[u8], change: &'a Change) -> Option<(RecordId, &'a str)> {
+    let slot = u8::from_str_radix(str::from_utf8(change.key.strip_prefix(prefix)?).ok()?, 16).ok()?;
+    let (created, request) = str::from_utf8(&change.put.as_ref()?.value).ok()?.split_once(' ')?;
+    Some((RecordId { created: created.parse().ok()?, slot: Slot(slot) }, request))
 }
 
 #[cfg(test)]

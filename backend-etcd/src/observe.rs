@@ -10,14 +10,11 @@ use std::time::Duration;
 use bytes::Bytes;
 use election_core::backend::{LeaderFeed, Sessions};
 use election_core::clock::{BootClock, Clock, Instant};
-use election_core::{
-    Backoff, CandidateStatus, ElectionName, ErrorKind, FencingToken, Leader, Operation, Result,
-};
+use election_core::{Backoff, ElectionName, ErrorKind, FencingToken, Leader, Operation, Result};
 use etcd_client::{GetOptions, KeyValue, SortOrder, SortTarget, Txn, TxnOp};
 use tokio::sync::mpsc;
 use tokio::time::{sleep, sleep_until};
 
-use crate::mailbox::MailboxName;
 use crate::requests::{self, VALUES_PER_READ};
 use crate::servers::{self, Timeouts};
 use crate::shared::Etcd;
@@ -281,35 +278,7 @@ impl<'a> ElectionWatcher<'a> {
 /// Returns the create revision of this process's newest record. Callers reject a read at an older revision as
 /// stale: after a server pause, even a linearizable read can be stale (etcd #20418).
 pub(crate) fn newest_own_record(sessions: &Sessions<Etcd>) -> i64 {
-    sessions.get().map_or(0, |session| session.newest())
-}
-
-/// Lists the queue: see [`Coordinator::candidates`](election_core::Coordinator::candidates).
-pub(crate) async fn list(
-    etcd: &Etcd,
-    sessions: &Sessions<Etcd>,
-    election: &ElectionName,
-) -> Result<Vec<CandidateStatus>> {
-    let prefix = record::prefix(&etcd.config.root, election);
-    let timeouts = etcd.timeouts();
-    let not_before = newest_own_record(sessions);
-    let listed = requests::list(&etcd.servers, timeouts, &prefix);
-    let (revision, listed) = etcd.servers.limited_read(timeouts, listed).await?;
-    if revision < not_before {
-        return Err(requests::stale(Operation::Observe));
-    }
-    let status = |(index, kv): (usize, &KeyValue)| {
-        let Leader { id, value, token, .. } =
-            leader(&prefix, kv.key(), kv.create_revision(), Bytes::copy_from_slice(kv.value()));
-        let status = CandidateStatus::new(id, value, (index == 0).then_some(token));
-        match MailboxName::from_fields(record::fields(&prefix, kv.key())) {
-            Some((mailbox, attributes)) => {
-                status.with_key(mailbox.candidacy(kv.create_revision()), attributes)
-            }
-            None => status,
-        }
-    };
-    Ok(listed.iter().enumerate().map(status).collect())
+    sessions.get().and_then(|session| session.newest()).map_or(0, |record| record.created)
 }
 
 /// The largest value that is cached for a waiting candidate. A larger one is fetched when the candidate is elected.
@@ -393,7 +362,7 @@ impl QueueView {
 }
 
 /// Converts a record to a [`Leader`].
-fn leader(prefix: &[u8], key: &[u8], created: i64, value: Bytes) -> Leader {
+pub(crate) fn leader(prefix: &[u8], key: &[u8], created: i64, value: Bytes) -> Leader {
     let id = record::candidate_id(prefix, key).unwrap_or_default();
     Leader::new(id, value, FencingToken::new(created.unsigned_abs()))
 }

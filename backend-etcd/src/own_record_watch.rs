@@ -11,7 +11,7 @@ use election_core::backend::{ErrorExt, Mutex, should_log};
 use tokio::sync::mpsc;
 use tokio::time::{Instant, sleep_until};
 
-use crate::record::Record;
+use crate::record::{Record, RecordId};
 use crate::watch::{KeyRange, WatchEvent, WatchGuard, WatchSpec, Watches};
 
 /// How old a record must be before it is watched. The watch starts at the create revision, so it misses nothing, and
@@ -21,9 +21,9 @@ const DELAY: Duration = Duration::from_millis(10);
 enum Message {
     /// The pending queue is no longer empty.
     Pending,
-    Forget(i64),
-    /// An event from the watch on the record with this create revision.
-    Event(i64, WatchEvent),
+    Forget(RecordId),
+    /// An event from the watch on this record.
+    Event(RecordId, WatchEvent),
 }
 
 /// The records that are not watched yet, oldest first. The `Instant` is when the record's watch should start.
@@ -61,7 +61,7 @@ impl OwnRecordWatch {
     }
 
     pub(crate) fn forget(&self, record: &Record) {
-        let _ = self.messages.send(Message::Forget(record.created));
+        let _ = self.messages.send(Message::Forget(record.id()));
     }
 }
 
@@ -69,9 +69,8 @@ struct Task {
     watches: Watches,
     messages: mpsc::WeakUnboundedSender<Message>,
     pending: Pending,
-    /// The watched records, by create revision. A `BTreeMap` shrinks, whereas a hash map would keep its peak
-    /// capacity.
-    watched: BTreeMap<i64, Watched>,
+    /// A `BTreeMap` shrinks, whereas a hash map would keep its peak capacity.
+    watched: BTreeMap<RecordId, Watched>,
 }
 
 struct Watched {
@@ -120,34 +119,34 @@ impl Task {
     fn handle(&mut self, message: Message) {
         match message {
             Message::Pending => {}
-            Message::Forget(created) => {
-                self.watched.remove(&created);
+            Message::Forget(id) => {
+                self.watched.remove(&id);
             }
-            Message::Event(created, event) => self.on_event(created, event),
+            Message::Event(id, event) => self.on_event(id, event),
         }
     }
 
     fn watch(&mut self, record: Arc<Record>, from: i64) {
-        let created = record.created;
+        let id = record.id();
         let Some(messages) = self.messages.upgrade() else { return };
         let messages = messages.downgrade();
         let spec = WatchSpec { key: record.key.clone(), range: KeyRange::Key, from, deletes_only: true };
         let watcher = self.watches.watch(spec, move |event| {
             if let Some(messages) = messages.upgrade() {
-                let _ = messages.send(Message::Event(created, event));
+                let _ = messages.send(Message::Event(id, event));
             }
         });
-        self.watched.insert(created, Watched { record, _watcher: watcher });
+        self.watched.insert(id, Watched { record, _watcher: watcher });
     }
 
-    fn on_event(&mut self, created: i64, event: WatchEvent) {
-        let Some(watched) = self.watched.get(&created) else { return };
+    fn on_event(&mut self, id: RecordId, event: WatchEvent) {
+        let Some(watched) = self.watched.get(&id) else { return };
         match event {
             // The watch reports only deletions. Check the revision, because a lagging member may report the deletion of
             // an earlier record with the same key.
-            WatchEvent::Changes(changes) if changes.iter().any(|change| change.revision > created) => {
+            WatchEvent::Changes(changes) if changes.iter().any(|change| change.revision > id.created) => {
                 watched.record.mark_gone();
-                self.watched.remove(&created);
+                self.watched.remove(&id);
             }
             WatchEvent::Compacted => {
                 let record = watched.record.clone();
@@ -191,7 +190,7 @@ mod tests {
         task.watch(record.clone(), 8);
         for (revision, gone) in [(5, false), (9, true)] {
             let deleted = Change { key: b"a".to_vec(), revision, put: None };
-            task.on_event(7, WatchEvent::Changes(vec![deleted]));
+            task.on_event(record.id(), WatchEvent::Changes(vec![deleted]));
             assert_eq!(record.is_gone(), gone, "deleted at {revision}");
         }
     }

@@ -11,6 +11,7 @@
 //! recognise the key as a candidate's, and there would be two leaders.
 
 use std::fmt::Display;
+use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher};
 use std::sync::OnceLock;
 use std::sync::atomic::{AtomicBool, Ordering};
 
@@ -85,6 +86,24 @@ pub(crate) fn warn_foreign_key(prefix: &[u8], key: &[u8]) {
     }
 }
 
+/// A hash of an election's name. A [batch](crate::batch) has at most one write for each slot.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub(crate) struct Slot(pub(crate) u8);
+
+impl Slot {
+    pub(crate) fn of(election: &ElectionName) -> Self {
+        Self(BuildHasherDefault::<DefaultHasher>::new().hash_one(election).to_le_bytes()[0])
+    }
+}
+
+/// Identifies one of this process's records, in the order of their creation. The create revision is not enough, because
+/// the records of a batch share it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct RecordId {
+    pub(crate) created: i64,
+    pub(crate) slot: Slot,
+}
+
 /// A record that was created in etcd. It is shared by the candidacy, the session and the watch on the record.
 pub(crate) struct Record {
     pub(crate) election: ElectionName,
@@ -127,6 +146,10 @@ impl Record {
             watched: AtomicBool::new(false),
             leader: OnceLock::new(),
         }
+    }
+
+    pub(crate) fn id(&self) -> RecordId {
+        RecordId { created: self.created, slot: Slot::of(&self.election) }
     }
 
     /// Returns the create revision as a fencing token. Revisions are positive, because etcd starts at 1.

@@ -2,7 +2,9 @@
 
 use std::ops::Range;
 use std::sync::Arc;
+use std::sync::atomic::Ordering::Relaxed;
 
+use bytes::Bytes;
 use election_core::backend::Retry;
 use election_core::{ErrorKind, Operation, Result};
 use etcd_client::{
@@ -21,6 +23,9 @@ pub(crate) const VALUES_PER_READ: i64 = 32;
 /// The page size, in keys, of a read that spans elections. It covers 1,000 elections that each have a leader
 /// and a waiting candidate.
 pub(crate) const LARGE_PAGE: i64 = 2048;
+
+/// After a page of fewer bytes, the next page has more keys.
+const SMALL_PAGE_BYTES: usize = 256 * 1024;
 
 /// The largest response that we accept; gRPC's default is 4 MiB. One renewal may rewrite 128 records of 64 KiB in one
 /// revision, which a watch delivers in one response. This also fits the keys of 100,000 candidates.
@@ -58,48 +63,68 @@ pub(crate) struct Deleted {
     pub(crate) once: bool,
 }
 
+/// A record to create, and the prefix of its election.
+#[derive(Clone, Copy)]
+pub(crate) struct NewRecord<'a> {
+    pub(crate) prefix: &'a [u8],
+    pub(crate) key: &'a [u8],
+    pub(crate) value: &'a Bytes,
+    pub(crate) lease: i64,
+}
+
+impl NewRecord<'_> {
+    /// Returns the comparison that the record is absent, and the operations that create it and read its predecessor.
+    ///
+    /// The read follows the put, so the newest key is ours, and the second newest is the predecessor.
+    pub(crate) fn operations(self) -> (Compare, [TxnOp; 2]) {
+        let newest = GetOptions::new()
+            .with_prefix()
+            .with_sort(SortTarget::Create, SortOrder::Descend)
+            .with_limit(2)
+            .with_keys_only();
+        let put = TxnOp::put(self.key, self.value.as_ref(), Some(PutOptions::new().with_lease(self.lease)));
+        (
+            Compare::create_revision(self.key, CompareOp::Equal, 0),
+            [put, TxnOp::get(self.prefix, Some(newest))],
+        )
+    }
+
+    /// Decodes the read of [`operations`](Self::operations), which were committed at `revision`.
+    pub(crate) fn created(self, revision: i64, newest: &GetResponse, once: bool) -> Result<Created> {
+        // `count` is the number of keys under the prefix, regardless of the limit. If it is 2, the only keys are
+        // ours and the predecessor's, so the predecessor is the head of the queue.
+        let first = newest.count() == 2;
+        let view = match newest.kvs().get(1) {
+            None => Some(None),
+            // If the preceding key is not a candidate key, older candidates may still precede it. Return `None`,
+            // so that the caller reads the queue.
+            Some(kv) => record::candidate_id(self.prefix, kv.key()).is_some().then(|| Some(ahead(kv, first))),
+        };
+        let own = self.own(newest)?;
+        let version = Version { lease: self.lease, modified: own.mod_revision() };
+        Ok(Created { created: own.create_revision(), version, revision, view, once })
+    }
+
+    fn own(self, range: &GetResponse) -> Result<&KeyValue> {
+        range.kvs().first().filter(|own| own.key() == self.key).ok_or_else(|| malformed(Operation::Campaign))
+    }
+}
+
 /// Creates the record if it is absent and reads its predecessor, in one round trip.
-///
-/// The transaction reads the range after the put, keys only: the newest key is ours, and the second newest is the
-/// predecessor.
-pub(crate) async fn create(
-    servers: &Servers,
-    timeouts: Timeouts,
-    (prefix, key, value, lease): (&[u8], &[u8], &[u8], i64),
-) -> Result<Created> {
-    let newest = GetOptions::new()
-        .with_prefix()
-        .with_sort(SortTarget::Create, SortOrder::Descend)
-        .with_limit(2)
-        .with_keys_only();
-    let txn = Txn::new()
-        .when([Compare::create_revision(key, CompareOp::Equal, 0)])
-        .and_then([
-            TxnOp::put(key, value, Some(PutOptions::new().with_lease(lease))),
-            TxnOp::get(prefix, Some(newest)),
-        ])
-        // Not `keys_only`: from etcd 3.7 on, such a response omits the lease.
-        .or_else([TxnOp::get(key, None)]);
+pub(crate) async fn create(servers: &Servers, timeouts: Timeouts, record: NewRecord<'_>) -> Result<Created> {
+    let (is_absent, create) = record.operations();
+    // Not `keys_only`: from etcd 3.7 on, such a response omits the lease.
+    let txn = Txn::new().when([is_absent]).and_then(create).or_else([TxnOp::get(record.key, None)]);
     let (response, once) = txn_counted(servers, Operation::Campaign, timeouts, txn).await?;
     let revision = header(response.header(), Operation::Campaign)?.revision();
-    let mut ranges = ranges(&response);
-    let range = ranges.pop().ok_or_else(|| malformed(Operation::Campaign))?;
-    let own = range.kvs().first().filter(|own| own.key() == key);
-    let own = own.ok_or_else(|| malformed(Operation::Campaign))?;
-    // `count` is the number of keys under the prefix, regardless of the limit. If it is 2, the only keys are
-    // ours and the predecessor's, so the predecessor is the head of the queue.
-    let first = range.count() == 2;
-    let view = match range.kvs().get(1) {
-        _ if !response.succeeded() => None,
-        None => Some(None),
-        // If the preceding key is not a candidate key, older candidates may still precede it. Return `None`,
-        // so that the caller reads the queue.
-        Some(kv) => record::candidate_id(prefix, kv.key()).is_some().then(|| Some(ahead(kv, first))),
-    };
-    // If the record already existed, an earlier attempt whose response was lost created it, perhaps on another lease.
-    let lease = if response.succeeded() { lease } else { own.lease() };
-    let version = Version { lease, modified: own.mod_revision() };
-    Ok(Created { created: own.create_revision(), version, revision, view, once })
+    let range = ranges(&response).pop().ok_or_else(|| malformed(Operation::Campaign))?;
+    if response.succeeded() {
+        return record.created(revision, &range, once);
+    }
+    // An earlier attempt whose response was lost has created the record, perhaps on another lease.
+    let own = record.own(&range)?;
+    let version = Version { lease: own.lease(), modified: own.mod_revision() };
+    Ok(Created { created: own.create_revision(), version, revision, view: None, once })
 }
 
 /// A record's position in the queue at one revision.
@@ -159,7 +184,7 @@ fn candidates<'a>(prefix: &'a [u8], keys: &'a GetResponse) -> impl Iterator<Item
 }
 
 /// Returns whether a key is a candidate key, and logs a warning if it is not.
-fn is_candidate(prefix: &[u8], kv: &KeyValue) -> bool {
+pub(crate) fn is_candidate(prefix: &[u8], kv: &KeyValue) -> bool {
     let is_candidate = record::candidate_id(prefix, kv.key()).is_some();
     if !is_candidate {
         record::warn_foreign_key(prefix, kv.key());
@@ -213,6 +238,32 @@ pub(crate) async fn list(
     Ok((revision, listed))
 }
 
+/// Reads the key or range of each item, at revision `not_before` or later, in as few transactions as possible. Leaves out
+/// the items of a transaction that etcd refuses, as it does if one of them is forbidden.
+pub(crate) async fn get_each<'a, T>(
+    servers: &Servers,
+    timeouts: Timeouts,
+    items: &'a [T],
+    key: impl Fn(&T) -> Vec<u8>,
+    options: GetOptions,
+    not_before: i64,
+) -> Result<Vec<(&'a T, GetResponse)>> {
+    let mut reads = Vec::new();
+    for chunk in items.chunks(servers.batch.load(Relaxed)) {
+        let gets: Vec<_> = chunk.iter().map(|item| TxnOp::get(key(item), Some(options.clone()))).collect();
+        let read = txn(servers, Operation::Observe, timeouts, Txn::new().and_then(gets));
+        let response = match servers.limited_read(timeouts, read).await {
+            Err(error) if error::is_request_error(&error) => continue,
+            response => response?,
+        };
+        if header(response.header(), Operation::Observe)?.revision() < not_before {
+            return Err(stale(Operation::Observe));
+        }
+        reads.extend(chunk.iter().zip(ranges(&response)));
+    }
+    Ok(reads)
+}
+
 /// Returns the range of all keys that start with `prefix`. The prefix must not be empty.
 pub(crate) fn with_prefix(prefix: &[u8]) -> Range<Vec<u8>> {
     let mut end = prefix.to_vec();
@@ -223,8 +274,8 @@ pub(crate) fn with_prefix(prefix: &[u8]) -> Range<Vec<u8>> {
     prefix.to_vec()..end
 }
 
-/// Folds all keys in `ranges` at one revision into a `T`, and returns that revision too. Reads pages of at most
-/// `limit` keys, and starts again if etcd compacts the revision between two pages.
+/// Folds all keys in `ranges` at one revision into a `T`, and returns that revision too. The first page has at most
+/// `limit` keys, and pages grow while they are small. Starts again if etcd compacts the revision between two pages.
 pub(crate) async fn scan<T: Default>(
     servers: &Servers,
     timeouts: Timeouts,
@@ -264,6 +315,9 @@ async fn scan_once<T: Default>(
         match page.kvs().last() {
             Some(last) if page.more() => range.start = [last.key(), &[0]].concat(),
             _ => drop(ranges.pop()),
+        }
+        if page.kvs().iter().map(|kv| kv.key().len() + kv.value().len()).sum::<usize>() < SMALL_PAGE_BYTES {
+            limit = (limit * 8).min(LARGE_PAGE);
         }
         page.take_kvs().into_iter().for_each(|kv| visit(&mut found, kv));
     }

@@ -13,12 +13,13 @@ use futures::future::try_join_all;
 use tokio::sync::watch;
 use tokio::time::timeout;
 
+use crate::batch::Batches;
 use crate::config::Config;
 use crate::error::{self, BACKEND};
 use crate::heartbeat::HeartbeatKey;
 use crate::lease::{Granted, Lease, RECORDS_PER_LEASE, grant};
-use crate::mailbox::{self, MailboxName};
-use crate::record::{self, Record};
+use crate::mailbox::{self, Mailboxes};
+use crate::record::{self, Record, RecordId, Slot};
 use crate::renewal::{self, Group};
 use crate::revoker::Revoker;
 use crate::servers::{Servers, Timeouts};
@@ -105,7 +106,7 @@ impl SessionService for Etcd {
         // This future is dropped when the session ends, and `renewal_is_late` must then be cleared. If no new
         // session follows, no renewal would clear the flag, and other requests would keep waiting for it.
         let _clear = ClearOnDrop(&self.servers.renewal_is_late);
-        let newest_election = || session.record(session.newest()).map(|record| record.election.clone());
+        let newest_election = || session.newest().map(|record| record.election.clone());
         let near_quota = async {
             match &session.heartbeat {
                 Some(heartbeat) => Box::pin(heartbeat.until_near_quota(self)).await,
@@ -174,12 +175,12 @@ async fn deliver_requests(etcd: &Etcd, session: &Session) -> ! {
     let mut first_record = session.first_record.subscribe();
     // Cannot fail: the session owns the sender.
     let from = first_record.wait_for(|created| *created > 0).await.map_or(0, |created| *created);
-    let deliver = |created, request: &str| {
-        if let Some(record) = session.record(created) {
+    let deliver = |id, request: &str| {
+        if let Some(record) = session.record(id) {
             record.mailbox.deliver(request);
         }
     };
-    mailbox::receive(etcd, session.mailbox, from, deliver).await
+    mailbox::receive(etcd, session.mailboxes, from, deliver).await
 }
 
 /// Clears a flag when dropped.
@@ -212,7 +213,8 @@ pub(crate) struct Key {
 /// A session: its deadline, its leases and its records.
 pub struct Session {
     pub(crate) state: Arc<SessionState>,
-    pub(crate) mailbox: MailboxName,
+    pub(crate) mailboxes: Mailboxes,
+    pub(crate) batches: Batches,
     /// `None` unless the TTL is shorter than the leases.
     pub(crate) heartbeat: Option<HeartbeatKey>,
     pub(crate) evictor: Evictor,
@@ -234,8 +236,8 @@ struct Inner {
     retired: Vec<Arc<Lease>>,
     /// When the latest renewal began, or else the session.
     renewal_began: Instant,
-    /// The registered records and their leases, by create revision. A record on a retired lease is about to be moved.
-    records: BTreeMap<i64, (Arc<Record>, Arc<Lease>)>,
+    /// The registered records and their leases. A record on a retired lease is about to be moved.
+    records: BTreeMap<RecordId, (Arc<Record>, Arc<Lease>)>,
     /// Keys that were released for reuse since the latest renewal began.
     spare_keys: HashMap<(ElectionName, CandidateId), Vec<u8>>,
 }
@@ -267,7 +269,8 @@ impl Session {
         };
         Self {
             state,
-            mailbox: MailboxName::random(),
+            mailboxes: Mailboxes::random(),
+            batches: Batches::default(),
             heartbeat: None,
             evictor: Evictor::default(),
             first_record: watch::Sender::new(0),
@@ -377,7 +380,8 @@ impl Session {
         attributes: Option<&str>,
     ) -> Key {
         let prefix = record::prefix(root, &owner.0);
-        let mut fields = attributes.map(|attributes| self.mailbox.fields(attributes)).unwrap_or_default();
+        let mailbox = self.mailboxes.name(Slot::of(&owner.0));
+        let mut fields = attributes.map(|attributes| mailbox.fields(attributes)).unwrap_or_default();
         fields.extend(self.heartbeat.as_ref().map(|key| key.heartbeat.to_string()));
         let mut inner = self.inner.lock();
         let lease = inner.leases[0].id;
@@ -409,7 +413,7 @@ impl Session {
     pub(crate) fn register(&self, record: &Arc<Record>) -> bool {
         let mut inner = self.inner.lock();
         let Some(lease) = find(&inner.leases, record.version().lease).cloned() else { return false };
-        inner.records.insert(record.created, (record.clone(), lease));
+        inner.records.insert(record.id(), (record.clone(), lease));
         if *self.first_record.borrow() == 0 {
             self.first_record.send_replace(record.created);
         }
@@ -418,7 +422,7 @@ impl Session {
 
     /// Stops renewing a record that was deleted or is being deleted.
     pub(crate) fn unregister(&self, record: &Record) {
-        self.inner.lock().records.remove(&record.created);
+        self.inner.lock().records.remove(&record.id());
     }
 
     /// Returns whether we may have revoked `lease`, and so deleted the records on it.
@@ -427,14 +431,14 @@ impl Session {
         inner.closed || find(&inner.leases, lease).is_none()
     }
 
-    /// Returns the registered record with this create revision.
-    pub(crate) fn record(&self, created: i64) -> Option<Arc<Record>> {
-        self.inner.lock().records.get(&created).map(|(record, _)| record.clone())
+    /// Returns a registered record.
+    pub(crate) fn record(&self, id: RecordId) -> Option<Arc<Record>> {
+        self.inner.lock().records.get(&id).map(|(record, _)| record.clone())
     }
 
-    /// Returns the create revision of the newest record, or 0 if there is none.
-    pub(crate) fn newest(&self) -> i64 {
-        self.inner.lock().records.last_key_value().map_or(0, |(created, _)| *created)
+    /// Returns the registered record that was created last.
+    pub(crate) fn newest(&self) -> Option<Arc<Record>> {
+        self.inner.lock().records.last_key_value().map(|(_, (record, _))| record.clone())
     }
 
     /// Retires the leases that are no longer needed. Returns the current time, and the leases that a renewal must keep

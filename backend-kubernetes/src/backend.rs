@@ -1,9 +1,11 @@
 //! Implements [`Backend`] for [`Kubernetes`], so that `election_core::Coordinator` can run on Kubernetes.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use election_core::backend::{Backend, BackendConfig, LeaderFeed, RequestLimiter, Revoke, Sessions};
+use election_core::backend::{
+    Backend, BackendConfig, LeaderFeed, ListedQueue, RequestLimiter, Revoke, Sessions,
+};
 use election_core::clock::RawInstant;
 use election_core::{Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Result, SessionOptions};
 use tokio::sync::Notify;
@@ -83,6 +85,14 @@ impl Backend for Kubernetes {
         observe::list(self, name).await
     }
 
+    async fn read_queues(
+        &self,
+        _: &Sessions<Self>,
+        elections: &[ElectionName],
+    ) -> Result<HashMap<ElectionName, ListedQueue>> {
+        observe::queues(self, elections).await
+    }
+
     async fn confirm_leader(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<bool> {
         observe::confirm_leader(self, name).await
     }
@@ -101,6 +111,14 @@ impl Backend for Kubernetes {
 
     async fn checkpoint(&self, _: &Sessions<Self>, name: &ElectionName) -> Result<Checkpoint> {
         checkpoint::get(self, name).await
+    }
+
+    async fn read_checkpoints(
+        &self,
+        _: &Sessions<Self>,
+        elections: &[ElectionName],
+    ) -> Result<HashMap<ElectionName, Checkpoint>> {
+        checkpoint::get_many(self, elections).await
     }
 
     async fn checkpoints(&self, _: &Sessions<Self>) -> Result<Vec<ElectionName>> {

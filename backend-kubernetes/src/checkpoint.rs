@@ -6,6 +6,7 @@
 //! If the Lease is deleted or replaced, each process that had seen the checkpoint restores it with its next write,
 //! flagged as possibly stale.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use election_core::backend::Mutex;
@@ -67,6 +68,17 @@ pub(crate) async fn get(backend: &Kubernetes, name: &ElectionName) -> Result<Che
     let election = backend.elections.peek(name);
     read(backend, &election).await?;
     election.view().checkpoint()
+}
+
+/// Like [`get`], for many elections. Leaves out the checkpoints that cannot be read.
+pub(crate) async fn get_many(
+    backend: &Kubernetes,
+    names: &[ElectionName],
+) -> Result<HashMap<ElectionName, Checkpoint>> {
+    let _all = backend.retried(|| backend.elections.read_all()).await?;
+    let get =
+        |name: &ElectionName| Some((name.clone(), backend.elections.peek(name).view().checkpoint().ok()?));
+    Ok(names.iter().filter_map(get).collect())
 }
 
 pub(crate) async fn names(backend: &Kubernetes) -> Result<Vec<ElectionName>> {

@@ -1,13 +1,14 @@
 //! Observes leaders, lists and watches candidates, and lists leaders. These operations need only read permissions.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use bytes::Bytes;
-use election_core::backend::LeaderFeed;
+use election_core::backend::{LeaderFeed, ListedQueue};
 use election_core::clock::RawInstant;
 use election_core::{CandidateStatus, ElectionName, FencingToken, Leader, Result};
 use tokio::sync::Notify;
+use tokio::time::sleep;
 
 use crate::api::retry;
 use crate::clock::sleep_until;
@@ -54,18 +55,56 @@ pub(crate) async fn read(backend: &Kubernetes, election: &Election) -> Result<Ra
 }
 
 pub(crate) async fn list(backend: &Kubernetes, name: &ElectionName) -> Result<Vec<CandidateStatus>> {
-    let api = &backend.api;
     let election = backend.elections.peek(name);
     let sent = read(backend, &election).await?;
-    let view = election.view();
+    candidates(backend, &election, &election.view(), sent).await
+}
+
+/// Like [`list`], for many elections. Leaves out those that would need further requests.
+///
+/// Each Lease is renewed by itself, so one leader says nothing about the others of its session. This therefore reads all
+/// Leases until each leader has been seen alive, or has expired.
+pub(crate) async fn queues(
+    backend: &Kubernetes,
+    names: &[ElectionName],
+) -> Result<HashMap<ElectionName, ListedQueue>> {
+    loop {
+        let sent = RawInstant::now();
+        let _all = backend.retried(|| backend.elections.read_all()).await?;
+        let elections = names.iter().map(|name| (name, backend.elections.peek(name)));
+        let views: Vec<_> = elections.map(|(name, election)| (name, election.view(), election)).collect();
+        let now = RawInstant::now();
+        if views.iter().any(|(_, view, _)| now >= view.confirmed_until && leader(view, sent).is_some()) {
+            sleep(backend.timing.ttl / 8).await;
+            continue;
+        }
+        let mut queues = HashMap::new();
+        for (name, view, election) in views {
+            if !is_unattended(&view, sent) && view.lease.records().all(|record| record.value.is_some()) {
+                let candidates = candidates(backend, &election, &view, sent).await?;
+                queues.insert(name.clone(), ListedQueue { candidates, leader_session: None });
+            }
+        }
+        return Ok(queues);
+    }
+}
+
+/// Returns the candidates in a view, which has been brought up to date by a read that was `sent` at this time.
+async fn candidates(
+    backend: &Kubernetes,
+    election: &Arc<Election>,
+    view: &View,
+    sent: RawInstant,
+) -> Result<Vec<CandidateStatus>> {
+    let api = &backend.api;
     let mut listed = Vec::new();
-    if let Some(leader) = leader(&view, sent) {
+    if let Some(leader) = leader(view, sent) {
         let status = CandidateStatus::new(leader.id, leader.value, Some(leader.token));
         listed.push(with_key(status, view.lease.holder_record()));
     }
     let named = view.lease.holder_record().filter(|holder| holder.token.is_none() && sent < view.expires);
-    let waiting = if is_unattended(&view, sent) {
-        waiters::alive(backend, &election, &view.lease.queue).await?
+    let waiting = if is_unattended(view, sent) {
+        waiters::alive(backend, election, &view.lease.queue).await?
     } else {
         view.lease.queue.iter().collect()
     };

@@ -1,9 +1,9 @@
 //! Implements [`Backend`] for [`Postgres`], so that `election_core::Coordinator` can run on PostgreSQL.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
-use election_core::backend::{Backend, BackendConfig, LeaderFeed, Revoke, Sessions};
+use election_core::backend::{Backend, BackendConfig, LeaderFeed, ListedQueue, Revoke, Sessions};
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Leader, Operation, Result, SessionOptions,
 };
@@ -45,6 +45,14 @@ impl Backend for Postgres {
         observe::list(&*sessions.current(Operation::Observe).await?, election).await
     }
 
+    async fn read_queues(
+        &self,
+        sessions: &Sessions<Self>,
+        elections: &[ElectionName],
+    ) -> Result<HashMap<ElectionName, ListedQueue>> {
+        observe::queues(&*sessions.current(Operation::Observe).await?, elections).await
+    }
+
     async fn confirm_leader(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
         observe::confirm_leader(&*sessions.current(Operation::Observe).await?, election).await
     }
@@ -77,6 +85,14 @@ impl Backend for Postgres {
 
     async fn checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
         checkpoint::read(&*sessions.current(Operation::Checkpoint).await?, election).await
+    }
+
+    async fn read_checkpoints(
+        &self,
+        sessions: &Sessions<Self>,
+        elections: &[ElectionName],
+    ) -> Result<HashMap<ElectionName, Checkpoint>> {
+        checkpoint::read_many(&*sessions.current(Operation::Checkpoint).await?, elections).await
     }
 
     async fn checkpoints(&self, sessions: &Sessions<Self>) -> Result<Vec<ElectionName>> {

@@ -15,7 +15,7 @@ use tokio::sync::watch;
 use crate::row::{Row, bytea, columns};
 use crate::session_row::Session;
 use crate::watches::{Ahead, Status, Subject, WatchGuard};
-use crate::{checkpoint, mailbox};
+use crate::{batch, checkpoint, mailbox};
 
 /// A candidate's row.
 pub struct Record {
@@ -65,7 +65,7 @@ impl Record {
         let (id, value, attributes) = (candidate.id(), bytea(candidate.value()), candidate.attributes());
         let arguments = format!("{serial}, '{election}', '{id}', {value}, '{attributes}'");
         let highest = session.known.token.load(Ordering::SeqCst);
-        let row: Inserted = Row::only(session.call(Operation::Campaign, "join_queue", &arguments).await?)?;
+        let row: Inserted = Row::only(batch::join(session, election, &arguments).await?)?;
         self.join_pending.store(false, Ordering::SeqCst);
         let token = FencingToken::new(row.token);
         if token.get() <= highest {
@@ -146,8 +146,8 @@ impl CandidateRecord for Record {
     async fn remove(&self) -> ControlFlow<Result<()>, Error> {
         self.watch.remove();
         let is_retry = self.withdrawn.swap(true, Ordering::SeqCst);
-        let arguments = format!("{}, {}", self.serial, self.join_pending.load(Ordering::SeqCst));
-        let response = self.session.call(Operation::Resign, "withdraw", &arguments).await;
+        let join_pending = self.join_pending.load(Ordering::SeqCst);
+        let response = batch::withdraw(&self.session, &self.election, self.serial, join_pending).await;
         let error = |kind, message| Error::new(kind, Operation::Resign).with_message(message);
         let gone = || error(ErrorKind::NotLeader, "this candidate had already been removed from the queue");
         match response.and_then(Row::only::<String>).as_deref() {
@@ -162,7 +162,10 @@ impl CandidateRecord for Record {
         }
     }
 
-    fn limiter(&self, _: Operation) -> Option<&RequestLimiter> {
-        Some(&self.session.database.limiter)
+    fn limiter(&self, operation: Operation) -> Option<&RequestLimiter> {
+        Some(match operation {
+            Operation::Campaign | Operation::Resign => &self.session.batches.limiter,
+            _ => &self.session.database.limiter,
+        })
     }
 }

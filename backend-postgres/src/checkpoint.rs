@@ -4,6 +4,7 @@
 //! elected only once that row is deleted. So every save of a leadership has ended before its successor can
 //! load, and a load needs no lock.
 
+use std::collections::HashMap;
 use std::time::Duration;
 
 use election_core::{Checkpoint, ElectionName, Error, ErrorKind, FencingToken, Operation, Result};
@@ -23,7 +24,7 @@ columns! {
 pub(crate) async fn load(session: &Session, election: &ElectionName) -> Result<Checkpoint> {
     let rows = session.call(OPERATION, "read_checkpoint", &format!("'{election}'")).await?;
     session.state.valid().map_err(|loss| loss.during(OPERATION))?;
-    parse(rows)
+    parse(Row::only(rows)?)
 }
 
 pub(crate) async fn save(
@@ -43,7 +44,27 @@ pub(crate) async fn save(
 
 pub(crate) async fn read(session: &Session, election: &ElectionName) -> Result<Checkpoint> {
     let rows = session.call_limited(OPERATION, "read_checkpoint", &format!("'{election}'")).await?;
-    parse(rows)
+    parse(Row::only(rows)?)
+}
+
+pub(crate) async fn read_many(
+    session: &Session,
+    elections: &[ElectionName],
+) -> Result<HashMap<ElectionName, Checkpoint>> {
+    columns! { struct Named { election: String, saved: Saved } }
+    let Session { id, epoch, database, .. } = session;
+    let mut checkpoints = HashMap::new();
+    for chunk in elections.chunks(observe::ELECTIONS_PER_READ) {
+        let names = Vec::from_iter(chunk.iter().map(ElectionName::as_str)).join("', '");
+        let query = format!(
+            "SELECT * FROM unnest(ARRAY['{names}']) election, {}.read_checkpoint({id}, {epoch}, election)",
+            database.schema
+        );
+        for Named { election, saved } in Row::all(session.read(OPERATION, &query).await?)? {
+            checkpoints.insert(ElectionName::new(election)?, parse(saved)?);
+        }
+    }
+    Ok(checkpoints)
 }
 
 pub(crate) async fn names(session: &Session) -> Result<Vec<ElectionName>> {
@@ -61,8 +82,7 @@ pub(crate) async fn remove(session: &Session, election: &ElectionName) -> Result
     Row::only(session.call_limited(OPERATION, "remove_checkpoint", &arguments).await?)
 }
 
-fn parse(rows: Vec<Row>) -> Result<Checkpoint> {
-    let saved: Saved = Row::only(rows)?;
+fn parse(saved: Saved) -> Result<Checkpoint> {
     let checkpoint = match saved.token {
         Some(token) => Checkpoint::new(from_hex(&required(saved.hex)?)?, FencingToken::new(token)),
         None => Checkpoint::default(),

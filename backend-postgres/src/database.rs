@@ -82,22 +82,22 @@ impl Database {
     /// The request is a single statement without parameters, which every client can send through every pooler.
     /// The arguments must therefore be safe literals: numbers, hexadecimal digits, or names of `[A-Za-z0-9._-]`.
     pub(crate) async fn call(&self, operation: Operation, call: &str) -> Result<Vec<Row>> {
-        self.call_after(operation, None, call).await
+        self.query(operation, None, &format!("SELECT * FROM {}.{call}", self.schema)).await
     }
 
-    /// Like [`call`](Self::call), but first calls `procedure` in the same transaction.
-    pub(crate) async fn call_after(
+    /// Like [`call`](Self::call), but runs any `query`, and first calls `procedure` in the same transaction.
+    pub(crate) async fn query(
         &self,
         operation: Operation,
         procedure: Option<&str>,
-        call: &str,
+        query: &str,
     ) -> Result<Vec<Row>> {
         // Make the server's lock timeout shorter than ours. The server then stops waiting for a lock before we
         // give up, and its error identifies the lock as the cause.
         let wait = millis(self.timeout(operation) * 3 / 4).max(1);
         let schema = &self.schema;
         let first = procedure.map_or("NULL".into(), |procedure| format!("$$CALL {schema}.{procedure}$$"));
-        let arguments = format!("{wait}, {first}, $$SELECT * FROM {schema}.{call}$$");
+        let arguments = format!("{wait}, {first}, $${query}$$");
         // A pooler can run another client's prepared statement in place of ours, so each response must echo a tag
         // that identifies its request. The tag is a hash of the arguments, because a random tag would create an
         // entry in `pg_stat_statements` for every renewal.
@@ -106,6 +106,12 @@ impl Database {
             self.run(operation, &format!("CALL {schema}.request('{tag}', {arguments}, NULL)")).await?;
         let rows = response.first().and_then(|text| text.strip_prefix(&tag));
         Row::parse(rows.ok_or_else(|| foreign_response(operation))?)
+    }
+
+    /// Sends a request when the limiter allows it.
+    pub(crate) async fn limited<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let permit = self.limiter.acquire(self.config.session.timeout).await?;
+        request.await.inspect(|_| permit.answered())
     }
 
     /// Runs one statement, and returns its only column. Unlike [`call`](Self::call), this does not verify that the

@@ -120,14 +120,28 @@ impl StdError for ServerError {
 
 /// Returns the SQLSTATE and the message, if `error` or one of its sources is an error from the server.
 fn sqlstate(error: &(dyn StdError + 'static)) -> Option<(String, String)> {
-    let causes = || successors(Some(error), |&error| error.source());
-    let typed = causes().find_map(typed_sqlstate);
-    let mut texts = typed.iter().map(|(_, message)| message.clone()).chain(causes().map(ToString::to_string));
-    let written = texts.find_map(|text| {
+    written_sqlstate(error)
+        .or_else(|| causes(error).find_map(typed_sqlstate))
+        .or_else(|| causes(error).find_map(|cause| by_message(&cause.to_string())))
+}
+
+fn causes<'a>(error: &'a (dyn StdError + 'static)) -> impl Iterator<Item = &'a (dyn StdError + 'static)> {
+    successors(Some(error), |&error| error.source())
+}
+
+/// Returns the SQLSTATE and the message that the `request` procedure has written into an error's message.
+fn written_sqlstate(error: &(dyn StdError + 'static)) -> Option<(String, String)> {
+    let typed = causes(error).find_map(typed_sqlstate).map(|(_, message)| message);
+    typed.into_iter().chain(causes(error).map(ToString::to_string)).find_map(|text| {
         let (code, message) = text.split_once("SQLSTATE ")?.1.lines().next()?.split_once(": ")?;
         (code.len() == 5).then(|| (code.into(), message.into()))
-    });
-    written.or(typed).or_else(|| causes().find_map(|cause| by_message(&cause.to_string())))
+    })
+}
+
+/// Returns whether the `request` procedure has raised the error, and so has committed nothing. Other errors of the server,
+/// such as its shutdown, can follow a commit.
+pub(crate) fn was_rolled_back(error: &Error) -> bool {
+    error.downcast_ref::<ServerError>().is_some_and(|error| written_sqlstate(&*error.source).is_some())
 }
 
 fn by_message(text: &str) -> Option<(String, String)> {

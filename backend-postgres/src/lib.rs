@@ -10,6 +10,7 @@
 //! | fencing token | the epoch in the high bits, a number from a sequence in the low 44 |
 //! | epoch | a number that increases with every failover, and with every restore that is detected |
 //! | fence | a lock on the leader's row: [`RecordFence`] |
+//! | batch | one transaction for the concurrent joins and resignations of up to 64 elections |
 //! | observe | `LISTEN`, and one poll for all elections of the process |
 //! | checkpoint | a row of `checkpoints`, written under the fence; also [in your own transaction](RecordFence::save_checkpoint) |
 //! | request to step down or requeue | a column of the candidate's row, which the poll returns |
@@ -124,6 +125,7 @@
 
 mod adapter;
 mod backend;
+mod batch;
 mod campaign;
 mod checkpoint;
 mod config;

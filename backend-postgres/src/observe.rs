@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 use std::time::Duration;
 
-use election_core::backend::{LeaderFeed, Sessions};
+use election_core::backend::{LeaderFeed, ListedQueue, Sessions};
 use election_core::clock::Instant;
 use election_core::{
     CandidateStatus, ElectionName, Error, ErrorKind, FencingToken, Leader, Operation, Result,
@@ -20,15 +20,20 @@ use crate::session_row::Session;
 use crate::shared::Postgres;
 use crate::watches::{Place, Status, Subject, WatchGuard};
 
+/// How many elections one request reads. The session's polls wait behind it.
+pub(crate) const ELECTIONS_PER_READ: usize = 128;
+
 /// The rows of `candidates` that [`read`] returns.
 #[derive(Clone, Copy)]
-enum Scope {
+enum Scope<'a> {
     /// The first row of an election.
     Leader,
     /// All rows of an election.
     Queue,
     /// The first rows of all elections with a prefix.
     Leaders,
+    /// All rows of these elections, which must be sorted.
+    Queues(&'a [&'a str]),
 }
 
 columns! {
@@ -50,18 +55,30 @@ columns! {
 ///
 /// `Scope::Leaders` does not wait for overdue leaders. One dead process would delay the result for all other
 /// elections, and the poller expires its session anyway.
-async fn read(session: &Session, name: &str, scope: Scope, max_wait: Duration) -> Result<Vec<(Listed, Row)>> {
+async fn read(
+    session: &Session,
+    name: &str,
+    scope: Scope<'_>,
+    max_wait: Duration,
+) -> Result<Vec<(Listed, Row)>> {
     let gives_up_at = Instant::now() + max_wait;
-    let (function, arguments) = match scope {
-        Scope::Leader => ("list", format!("'{name}', 1")),
-        Scope::Queue => ("list_queues", format!("'{name}', '{name}', false")),
+    let queues = |from: &str, to: &str, only_leaders| {
+        session.query_of("list_queues", &format!("'{from}', '{to}', {only_leaders}"))
+    };
+    let query = match scope {
+        Scope::Leader => session.query_of("list", &format!("'{name}', 1")),
+        Scope::Queue => queues(name, name, false),
+        Scope::Queues(names) => {
+            let range = queues(name, names.last().unwrap_or(&name), false);
+            format!("{range} WHERE election IS NULL OR election IN ('{}')", names.join("', '"))
+        }
         // The tilde sorts after every character that is allowed in a name.
-        Scope::Leaders => ("list_queues", format!("'{name}', '{name}~', true")),
+        Scope::Leaders => queues(name, &format!("{name}~"), true),
     };
     let mut watched = None;
     loop {
         let (mut rows, mut is_closed) = (Vec::new(), false);
-        for mut row in session.call_limited(Operation::Observe, function, &arguments).await? {
+        for mut row in session.read(Operation::Observe, &query).await? {
             match Option::<Listed>::decode(&mut row)? {
                 Some(listed) => rows.push((listed, row)),
                 // A row of NULLs means that elections are still paused after a database failover. Do not
@@ -75,7 +92,7 @@ async fn read(session: &Session, name: &str, scope: Scope, max_wait: Duration) -
             return Err(Error::new(ErrorKind::Unavailable, Operation::Observe).with_message(why));
         }
         let is_overdue = rows.first().is_some_and(|(row, _)| row.is_overdue == Some(true));
-        if !is_closed && (!is_overdue || matches!(scope, Scope::Leaders)) {
+        if !is_closed && (!is_overdue || matches!(scope, Scope::Leaders | Scope::Queues(_))) {
             return Ok(rows);
         }
         let (_, polls) = watched.get_or_insert_with(|| watch(session, name, Subject::Leader));
@@ -108,18 +125,44 @@ pub(crate) async fn list(session: &Session, election: &ElectionName) -> Result<V
     session.watches.saw_queue(election.as_str(), &rows.iter().map(|(row, _)| place(row)).collect::<Vec<_>>());
     let mut queue = Vec::new();
     for (row, mut rest) in rows {
-        let (value, at) = (value(&row).await?, Location::decode(&mut rest)?);
-        let status = CandidateStatus::new(row.id, value, row.leads.then_some(FencingToken::new(row.token)));
-        queue.push(match at.attributes {
-            Some(attributes) => status.with_key(mailbox::key(at.session, at.serial), &attributes),
-            None => status,
-        });
+        queue.push(status(row, &Location::decode(&mut rest)?).await?);
     }
     if let Some(next) = queue.first_mut().filter(|first| first.token.is_none()) {
         let why = session.call_limited(Operation::Observe, "blocked_by", &format!("'{election}'")).await?;
         next.blocked_by = Row::only(why)?;
     }
     Ok(queue)
+}
+
+/// Like [`list`], for many elections. Leaves out those whose first candidate does not lead.
+pub(crate) async fn queues(
+    session: &Session,
+    elections: &[ElectionName],
+) -> Result<HashMap<ElectionName, ListedQueue>> {
+    let mut queues: BTreeMap<&str, ListedQueue> =
+        elections.iter().map(|it| (it.as_str(), ListedQueue::default())).collect();
+    let max_wait = session.database.config.session.timeout;
+    for names in Vec::from_iter(queues.keys().copied()).chunks(ELECTIONS_PER_READ) {
+        for (row, mut rest) in read(session, names[0], Scope::Queues(names), max_wait).await? {
+            let at = Location::decode(&mut rest)?;
+            let queue = required(queues.get_mut(at.election.as_str()))?;
+            if row.leads {
+                queue.leader_session = Some(at.session.to_string());
+            }
+            queue.candidates.push(status(row, &at).await?);
+        }
+    }
+    queues.retain(|_, queue| queue.candidates.is_empty() || queue.leader_session.is_some());
+    Ok(elections.iter().filter_map(|it| Some((it.clone(), queues.remove(it.as_str())?))).collect())
+}
+
+async fn status(row: Listed, at: &Location) -> Result<CandidateStatus> {
+    let value = value(&row).await?;
+    let status = CandidateStatus::new(row.id, value, row.leads.then_some(FencingToken::new(row.token)));
+    Ok(match &at.attributes {
+        Some(attributes) => status.with_key(mailbox::key(at.session, at.serial), attributes),
+        None => status,
+    })
 }
 
 pub(crate) async fn leaders(session: &Session, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {

@@ -37,6 +37,7 @@ use election_core::backend::{
 use election_core::clock::{BootClock, Instant, RawInstant};
 use election_core::{Error, ErrorKind, Loss, Operation, Result, Timing};
 
+use crate::batch::Batches;
 use crate::config::millis;
 use crate::database::Database;
 use crate::error::{
@@ -101,6 +102,7 @@ impl Postgres {
             state: SessionState::new(Arc::new(BootClock), timing, sent),
             database: self.database.clone(),
             watches: Arc::default(),
+            batches: Batches::default(),
             fence_created: tokio::sync::Notify::new(),
             serials: 0.into(),
             polled: RawInstant::now().as_nanos().into(),

@@ -8,6 +8,7 @@ use election_core::backend::{Mutex, SessionState};
 use election_core::{Error, ErrorKind, Loss, Operation, Result};
 use tokio::sync::Notify;
 
+use crate::batch::Batches;
 use crate::database::Database;
 use crate::error::{LATER_EPOCH, has_code, is_mixed_up};
 use crate::row::Row;
@@ -30,6 +31,7 @@ pub struct Session {
     pub(crate) state: Arc<SessionState>,
     pub(crate) database: Arc<Database>,
     pub(crate) watches: Arc<Watches>,
+    pub(crate) batches: Batches,
     /// Notified when a `RecordFence` is created. This starts the checks for idle transactions that hold a
     /// fence lock.
     pub(crate) fence_created: Notify,
@@ -48,27 +50,27 @@ impl Session {
     /// Calls an SQL function with the session id, the epoch and `more` as its arguments. Ends the session locally
     /// if the server reports that it has ended.
     pub(crate) async fn call(&self, operation: Operation, function: &str, more: &str) -> Result<Vec<Row>> {
-        self.call_after(operation, None, function, more).await
+        self.query(operation, None, &self.query_of(function, more)).await
     }
 
-    /// Like [`call`](Self::call), but waits for a permit from the request limiter, and fails if the session ends.
-    ///
-    /// A former primary still answers reads, so a response could be stale. But after a failover, the new
-    /// primary elects no leader until all sessions of the former primary have expired. The response is
-    /// therefore current if the session is still valid after the response has arrived.
+    /// Like [`call`](Self::call), as a [`read`](Self::read).
     pub(crate) async fn call_limited(
         &self,
         operation: Operation,
         function: &str,
         more: &str,
     ) -> Result<Vec<Row>> {
-        let call = self.state.campaign(async {
-            let permit = self.database.limiter.acquire(self.database.config.session.timeout).await?;
-            let rows = self.call(operation, function, more).await?;
-            permit.answered();
-            Ok(rows)
-        });
-        let rows = call.await?;
+        self.read(operation, &self.query_of(function, more)).await
+    }
+
+    /// Runs a query that calls functions with the session id and the epoch. Waits for a permit from the request limiter,
+    /// and fails if the session ends.
+    ///
+    /// A former primary still answers reads, so a response could be stale. But after a failover, the new
+    /// primary elects no leader until all sessions of the former primary have expired. The response is
+    /// therefore current if the session is still valid after the response has arrived.
+    pub(crate) async fn read(&self, operation: Operation, query: &str) -> Result<Vec<Row>> {
+        let rows = self.state.campaign(self.database.limited(self.query(operation, None, query))).await?;
         self.state.valid().map(|_| rows).map_err(|loss| loss.during(operation))
     }
 
@@ -81,30 +83,31 @@ impl Session {
         more: &str,
     ) -> Result<Vec<Row>> {
         let save = self.timers.lock().save(self.epoch);
-        self.call_after(operation, save.as_deref(), function, more).await
+        self.query(operation, save.as_deref(), &self.query_of(function, more)).await
     }
 
-    async fn call_after(
-        &self,
-        operation: Operation,
-        procedure: Option<&str>,
-        function: &str,
-        more: &str,
-    ) -> Result<Vec<Row>> {
+    /// Returns the query that [`call`](Self::call) runs.
+    pub(crate) fn query_of(&self, function: &str, more: &str) -> String {
         let comma = if more.is_empty() { "" } else { ", " };
-        let call = format!("{function}({}, {}{comma}{more})", self.id, self.epoch);
-        self.database.call_after(operation, procedure, &call).await.inspect_err(|error| {
-            if is_mixed_up(error) {
-                // Through the pooler, another client may have re-executed one of our `join_queue` statements. The
-                // resulting row would block its queue for as long as this session lasts.
-                tracing::error!(%error, "ending the session because a pooler has mixed up prepared statements");
-                self.state.end(Loss::SessionExpired);
-            } else if has_code(error, &[LATER_EPOCH]) {
-                self.state.end(Loss::Replaced);
-            } else if error.kind() == ErrorKind::SessionLost {
-                self.state.end(Loss::SessionExpired);
-            }
-        })
+        format!("SELECT * FROM {}.{function}({}, {}{comma}{more})", self.database.schema, self.id, self.epoch)
+    }
+
+    async fn query(&self, operation: Operation, procedure: Option<&str>, query: &str) -> Result<Vec<Row>> {
+        self.database.query(operation, procedure, query).await.inspect_err(|error| self.end_if_lost(error))
+    }
+
+    /// Ends the session locally if the error of one of its requests shows that it cannot continue.
+    pub(crate) fn end_if_lost(&self, error: &Error) {
+        if is_mixed_up(error) {
+            // Through the pooler, another client may have re-executed one of our `join_queue` statements. The
+            // resulting row would block its queue for as long as this session lasts.
+            tracing::error!(%error, "ending the session because a pooler has mixed up prepared statements");
+            self.state.end(Loss::SessionExpired);
+        } else if has_code(error, &[LATER_EPOCH]) {
+            self.state.end(Loss::Replaced);
+        } else if error.kind() == ErrorKind::SessionLost {
+            self.state.end(Loss::SessionExpired);
+        }
     }
 
     /// Ends this session and increments the schema's epoch (the high bits of fencing tokens), because

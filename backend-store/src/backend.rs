@@ -1,13 +1,14 @@
 //! [`Driver`]: implements the backend traits of `election_core` on top of a store.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::fmt;
 use std::marker::PhantomData;
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
 
 use election_core::backend::{
-    Backend, BackendConfig, ErrorExt, LeaderFeed, Revoke, SessionService, Sessions, malformed_handle,
+    Backend, BackendConfig, ErrorExt, LeaderFeed, ListedQueue, Revoke, SessionService, Sessions,
+    malformed_handle,
 };
 use election_core::clock::rounded;
 use election_core::{
@@ -165,6 +166,14 @@ impl<C: Settings> Backend for Driver<C> {
         observe::list(&sessions.current(Operation::Observe).await?, election).await
     }
 
+    async fn read_queues(
+        &self,
+        sessions: &Sessions<Self>,
+        elections: &[ElectionName],
+    ) -> Result<HashMap<ElectionName, ListedQueue>> {
+        observe::queues(&*sessions.current(Operation::Observe).await?, elections).await
+    }
+
     async fn confirm_leader(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
         observe::confirm_leader(&sessions.current(Operation::Observe).await?, election).await
     }
@@ -197,6 +206,14 @@ impl<C: Settings> Backend for Driver<C> {
 
     async fn checkpoint(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<Checkpoint> {
         observe::checkpoint(&sessions.current(Operation::Checkpoint).await?, election).await
+    }
+
+    async fn read_checkpoints(
+        &self,
+        sessions: &Sessions<Self>,
+        elections: &[ElectionName],
+    ) -> Result<HashMap<ElectionName, Checkpoint>> {
+        observe::read_checkpoints(&*sessions.current(Operation::Checkpoint).await?, elections).await
     }
 
     async fn checkpoints(&self, sessions: &Sessions<Self>) -> Result<Vec<ElectionName>> {

@@ -6,7 +6,7 @@ use std::sync::{Arc, Weak};
 use std::time::Duration;
 
 use election_core::backend::{ErrorExt, Mailbox, Mutex, SessionState, depose, random};
-use election_core::{Backoff, ElectionName, Error, ErrorKind, Leader, LeadershipHandle, Loss, Result, clock};
+use election_core::{Backoff, ElectionName, Error, ErrorKind, LeadershipHandle, Loss, Result, clock};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::{Notify, watch};
 use tokio::task::AbortHandle;
@@ -22,20 +22,16 @@ pub struct Watcher {
     session: Session,
     /// The elections that the session currently uses, by cell key.
     watches: Mutex<HashMap<String, Weak<Watch>>>,
-    /// A cache of each election's leader and checkpoint status, so that listing them reads only changed
-    /// elections.
-    pub(crate) summaries: Mutex<HashMap<String, (Version, Summary)>>,
+    /// The cells that listings of many elections have read, by key, so that the next listing reads only changed ones.
+    pub(crate) listed: Mutex<HashMap<String, (Version, ListedCell)>>,
 }
 
-#[derive(Clone, Default)]
-pub(crate) struct Summary {
-    pub(crate) leader: Option<(SessionId, Leader)>,
-    pub(crate) has_checkpoint: bool,
-}
+/// An election's cell, or `None` if it is unreadable.
+pub(crate) type ListedCell = Option<Arc<ElectionCell>>;
 
 impl Watcher {
     pub(crate) fn new(session: Session) -> Self {
-        Self { session, watches: Mutex::default(), summaries: Mutex::default() }
+        Self { session, watches: Mutex::default(), listed: Mutex::default() }
     }
 
     pub(crate) fn election(&self, key: &str) -> Option<Arc<Watch>> {

@@ -1,16 +1,16 @@
 //! The operations that need no candidacy: observing and listing elections, and asking a candidate to step
 //! down or requeue.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::sync::Arc;
 
-use election_core::backend::{LeaderFeed, random};
+use election_core::backend::{LeaderFeed, ListedQueue, random};
 use election_core::{CandidateStatus, Checkpoint, ElectionName, ErrorKind, FencingToken, Leader, Result};
 use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Notify;
 
 use crate::cells::{ELECTION, ElectionCell};
-use crate::election::{Edit, Summary, Watch, Watcher};
+use crate::election::{Edit, ListedCell, Watch, Watcher};
 use crate::error::{error, log_failure};
 use crate::meta::{check_open, until_open};
 use crate::poller::poll;
@@ -152,9 +152,10 @@ pub(crate) async fn remove_checkpoint(session: &Arc<Watcher>, name: &ElectionNam
 pub(crate) async fn leaders(session: &Watcher, prefix: &str) -> Result<BTreeMap<ElectionName, Leader>> {
     until_open(session).await?;
     let mut leaders = BTreeMap::new();
-    for (name, summary) in summaries(session, prefix).await? {
-        if let Some((owner, leader)) = summary.leader
-            && !session.retry().run(|| session.has_ended(&owner)).await?
+    for (name, cell) in cells(session, |name| name.starts_with(prefix)).await? {
+        if let Some(first) = cell.as_ref().and_then(|cell| cell.queue.first())
+            && let Some(leader) = first.leader()
+            && !session.retry().run(|| session.has_ended(&first.session)).await?
         {
             leaders.insert(name, leader);
         }
@@ -162,33 +163,74 @@ pub(crate) async fn leaders(session: &Watcher, prefix: &str) -> Result<BTreeMap<
     Ok(leaders)
 }
 
-pub(crate) async fn checkpoints(session: &Watcher) -> Result<Vec<ElectionName>> {
-    let all = summaries(session, "").await?;
-    Ok(all.into_iter().filter_map(|(name, summary)| summary.has_checkpoint.then_some(name)).collect())
+/// Like [`list`], for many elections. Leaves out those that have a record of an ended session.
+pub(crate) async fn queues(
+    session: &Watcher,
+    names: &[ElectionName],
+) -> Result<HashMap<ElectionName, ListedQueue>> {
+    until_open(session).await?;
+    let mut queues = HashMap::new();
+    'elections: for (name, cell) in named_cells(session, names).await? {
+        for entry in &cell.queue {
+            if session.retry().run(|| session.has_ended(&entry.session)).await? {
+                continue 'elections;
+            }
+        }
+        let leader_session = cell.queue.first().map(|first| first.session.as_str().to_owned());
+        queues.insert(name, ListedQueue { candidates: cell.candidates(), leader_session });
+    }
+    Ok(queues)
 }
 
-async fn summaries(session: &Watcher, prefix: &str) -> Result<Vec<(ElectionName, Summary)>> {
+pub(crate) async fn read_checkpoints(
+    session: &Watcher,
+    names: &[ElectionName],
+) -> Result<HashMap<ElectionName, Checkpoint>> {
+    let cells = named_cells(session, names).await?;
+    Ok(cells.into_iter().map(|(name, cell)| (name, checkpoint_of(session, &cell))).collect())
+}
+
+pub(crate) async fn checkpoints(session: &Watcher) -> Result<Vec<ElectionName>> {
+    let all = cells(session, |_| true).await?.into_iter();
+    Ok(all.filter_map(|(name, cell)| cell?.checkpoint.is_some().then_some(name)).collect())
+}
+
+/// Reads those of the elections that have a readable cell.
+async fn named_cells(
+    session: &Watcher,
+    names: &[ElectionName],
+) -> Result<Vec<(ElectionName, Arc<ElectionCell>)>> {
+    let names: HashSet<_> = names.iter().map(ElectionName::as_str).collect();
+    let cells = cells(session, |name| names.contains(name)).await?;
+    Ok(cells.into_iter().filter_map(|(name, cell)| Some((name, cell?))).collect())
+}
+
+/// Lists the store, and reads the wanted elections that have changed since the last call.
+async fn cells(
+    session: &Watcher,
+    is_wanted: impl Fn(&str) -> bool,
+) -> Result<Vec<(ElectionName, ListedCell)>> {
     let mut reads = Vec::new();
-    for (key, version) in session.run(|| poll(session)).await? {
-        let name = key.strip_prefix(ELECTION).filter(|name| name.starts_with(prefix));
+    let listing = session.run(|| poll(session)).await?;
+    session.listed.lock().retain(|key, (version, _)| listing.get(key) == Some(version));
+    for (key, version) in listing {
+        let name = key.strip_prefix(ELECTION).filter(|name| is_wanted(name));
         if let Some(Ok(name)) = name.map(ElectionName::new) {
-            reads.push(async move { Ok((name, Box::pin(summary(session, key, version)).await?)) });
+            reads.push(async move { Ok((name, Box::pin(cell(session, key, version)).await?)) });
         }
     }
     stream::iter(reads).buffer_unordered(IN_FLIGHT).try_collect().await
 }
 
-async fn summary(session: &Watcher, key: String, listed: Version) -> Result<Summary> {
-    if let Some((_, known)) = session.summaries.lock().get(&key).filter(|(version, _)| *version == listed) {
+async fn cell(session: &Watcher, key: String, listed: Version) -> Result<ListedCell> {
+    if let Some((_, known)) = session.listed.lock().get(&key).filter(|(version, _)| *version == listed) {
         return Ok(known.clone());
     }
-    let Some(found) = session.run(|| session.get(&key)).await? else { return Ok(Summary::default()) };
+    let Some(found) = session.run(|| session.get(&key)).await? else { return Ok(None) };
     let cell = ElectionCell::decode(&key, Some(found.value), &session.generation.name);
     let cell =
-        cell.inspect_err(|error| log_failure("skipping an unreadable election", error)).unwrap_or_default();
-    session.process.saw_token(cell.last_token);
-    let leader = cell.queue.first().and_then(|first| Some((first.session.clone(), first.leader()?)));
-    let summary = Summary { leader, has_checkpoint: cell.checkpoint.is_some() };
-    session.summaries.lock().insert(key, (found.version, summary.clone()));
-    Ok(summary)
+        cell.inspect_err(|error| log_failure("skipping an unreadable election", error)).ok().map(Arc::new);
+    cell.iter().for_each(|cell| session.process.saw_token(cell.last_token));
+    session.listed.lock().insert(key, (found.version, cell.clone()));
+    Ok(cell)
 }

@@ -1,11 +1,11 @@
 //! Implements the [`Backend`] and [`SessionService`] traits for ZooKeeper.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use election_core::backend::{
-    Backend, BackendConfig, ErrorExt, LeaderFeed, Revoke, SessionService, Sessions,
+    Backend, BackendConfig, ErrorExt, LeaderFeed, ListedQueue, Revoke, SessionService, Sessions,
 };
 use election_core::{
     Candidate, CandidateStatus, Checkpoint, ElectionName, Error, ErrorKind, Leader, Loss, Operation, Result,
@@ -88,6 +88,17 @@ impl Backend for Zk {
         .await
     }
 
+    async fn read_queues(
+        &self,
+        sessions: &Sessions<Self>,
+        elections: &[ElectionName],
+    ) -> Result<HashMap<ElectionName, ListedQueue>> {
+        self.request(sessions, Operation::Observe, |session| async move {
+            listing::queues(&session, &self.config.root, elections).await
+        })
+        .await
+    }
+
     async fn confirm_leader(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {
         let path = &self.config.path(election);
         loop {
@@ -145,6 +156,17 @@ impl Backend for Zk {
                 CheckpointNode::new(&session, &self.config.root, election.as_str()).load().await?;
             permit.answered();
             Ok(checkpoint)
+        })
+        .await
+    }
+
+    async fn read_checkpoints(
+        &self,
+        sessions: &Sessions<Self>,
+        elections: &[ElectionName],
+    ) -> Result<HashMap<ElectionName, Checkpoint>> {
+        self.request(sessions, Operation::Checkpoint, |session| async move {
+            checkpoint::read_many(&session, &self.config.root, elections).await
         })
         .await
     }

@@ -2,6 +2,7 @@
 
 use std::collections::HashSet;
 use std::ops::ControlFlow;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, OnceLock, Weak};
 use std::time::Duration;
 
@@ -16,6 +17,7 @@ use futures::future::{OptionFuture, join};
 use tokio::time::{Instant, sleep, timeout_at};
 use zookeeper_client as zk;
 
+use crate::batch::Write;
 use crate::checkpoint::{CheckpointNode, Seen};
 use crate::config::Config;
 use crate::error::{ClientError, is_transient, kind};
@@ -40,6 +42,8 @@ pub struct Record {
     prefix: Arc<str>,
     value: Bytes,
     node: Mutex<Node>,
+    /// Whether a batch with a write of this record got no response.
+    was_lost: AtomicBool,
     /// The deadline for all attempts to join, set by the first attempt.
     join_by: OnceLock<Instant>,
     /// Holds the watch on our znode from the end of `wait` until `elected` takes it.
@@ -78,6 +82,7 @@ impl Record {
             prefix,
             value: candidate.value().clone(),
             node: Mutex::new(Node::Absent),
+            was_lost: AtomicBool::new(false),
             join_by: OnceLock::new(),
             watch: Mutex::default(),
             checkpoint: Mutex::default(),
@@ -114,7 +119,9 @@ impl Record {
     async fn create(&self, session: &Session) -> Result<OwnNode, zk::Error> {
         // The state remains `Unknown` if this future is dropped because the attempt times out.
         *self.node.lock() = Node::Unknown;
-        let created = OwnNode::create(session, self.election(), &self.prefix, &self.value).await;
+        let write = Write::Create { prefix: self.prefix.clone(), value: self.value.clone() };
+        let created =
+            write.send(session, &self.was_lost).await.and_then(|results| OwnNode::created(&results));
         *self.node.lock() = match &created {
             Ok(own) => Node::Created(own.clone()),
             Err(error) => {
@@ -152,10 +159,9 @@ impl Record {
 
     async fn try_remove(&self, session: &Session) -> Result<(), zk::Error> {
         let Some(own) = self.find(session).await? else { return Ok(()) };
-        // No version check is needed: the path has 122 random bits and a sequence, so it never names another record.
-        match session.client.delete(&own.path, None).await {
+        match (Write::Delete { path: own.path }).send(session, &self.was_lost).await {
             Err(zk::Error::NoNode) => Ok(()),
-            deleted => deleted,
+            deleted => deleted.map(drop),
         }
     }
 }
@@ -304,25 +310,11 @@ impl OwnNode {
         self.path.rsplit_once('/').map_or(&self.path, |(_, name)| name)
     }
 
-    /// Creates a record, and learns in the same transaction whether it is the only one.
-    ///
-    /// A write transaction cannot contain reads. So it writes empty data to the election's znode, only to get that
-    /// znode's stat in the response.
-    async fn create(
-        session: &Session,
-        election: &str,
-        prefix: &str,
-        value: &[u8],
-    ) -> Result<Self, zk::Error> {
-        let mode = zk::CreateMode::EphemeralSequential.with_acls(session.acls());
-        let mut write = session.client.new_multi_writer();
-        write.add_create(prefix, value, &mode)?;
-        write.add_set_data(election, b"", None)?;
-        let written = write.commit().await?;
-        let [zk::MultiWriteResult::Create { path, .. }, zk::MultiWriteResult::SetData { stat }] =
-            &written[..]
+    /// Decodes the results of a [`Write::Create`], which show whether the record is the only one.
+    fn created(results: &[zk::MultiWriteResult]) -> Result<Self, zk::Error> {
+        let [zk::MultiWriteResult::Create { path, .. }, zk::MultiWriteResult::SetData { stat }] = results
         else {
-            return Err(zk::Error::UnexpectedError(format!("unexpected response to the create of {prefix}")));
+            return Err(zk::Error::UnexpectedError("unexpected response to the create of a record".into()));
         };
         let alone = stat.num_children == 1;
         // All operations of a transaction share one zxid. So take the record's token from the stat of the

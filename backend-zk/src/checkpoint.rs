@@ -3,6 +3,7 @@
 //! The znode's data is the line `<format> <token>`, followed by the value. A znode without data counts as
 //! never saved, so an administrator can create it beforehand with a custom ACL.
 
+use std::collections::HashMap;
 use std::sync::OnceLock;
 
 use election_core::backend::{ErrorExt, Mutex, should_log};
@@ -173,6 +174,26 @@ impl<'a> CheckpointNode<'a> {
     fn failed(&self, error: zk::Error) -> Error {
         failed(self.root, &self.path, error)
     }
+}
+
+/// Reads many checkpoints linearizably. Leaves out those that cannot be read.
+pub(crate) async fn read_many(
+    session: &Session,
+    root: &str,
+    elections: &[ElectionName],
+) -> Result<HashMap<ElectionName, Checkpoint>> {
+    session.catch_up(Operation::Checkpoint).await?;
+    let paths: Vec<_> =
+        elections.iter().map(|it| CheckpointNode::new(session, root, it.as_str()).path).collect();
+    let mut checkpoints = HashMap::new();
+    for ((election, path), read) in elections.iter().zip(&paths).zip(listing::data(session, &paths).await?) {
+        let checkpoint = match read {
+            Ok((data, _)) => decode(path, &data).ok(),
+            Err(error) => (error == zk::Error::NoNode).then(Checkpoint::default),
+        };
+        checkpoints.extend(checkpoint.map(|checkpoint| (election.clone(), checkpoint)));
+    }
+    Ok(checkpoints)
 }
 
 /// Lists the elections that have a checkpoint. Checkpoints that another user has protected are left out, so that they

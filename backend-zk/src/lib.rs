@@ -11,6 +11,7 @@
 //! | fencing token | the child's `czxid` (the sequence restarts when the election's znode is recreated) |
 //! | eviction of a silent predecessor | a transaction that checks the version of its heartbeat znode, and deletes its record |
 //! | resign | delete the child |
+//! | batch | one transaction for the concurrent joins and resignations of up to 64 elections, whose new children share a `czxid` |
 //! | observe | one persistent recursive watch on the election's znode, for all observers of the process |
 //! | checkpoint | the persistent znode `<root>/.checkpoints/<election>`: the line `1 <token>`, and then the value |
 //! | save | a transaction that checks the leader's record, and writes the checkpoint if its version is unchanged |
@@ -91,6 +92,7 @@
 
 mod acl;
 mod backend;
+mod batch;
 mod campaign;
 mod checkpoint;
 mod config;

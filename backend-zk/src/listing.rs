@@ -1,14 +1,13 @@
-//! Lists and watches an election's queue, and lists the leaders of many elections.
+//! Lists and watches an election's queue, and lists the queues or the leaders of many elections.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::pin::pin;
 use std::sync::Arc;
 
-use election_core::backend::RequestLimiter;
+use election_core::backend::ListedQueue;
 use election_core::{
     CandidateStatus, ElectionName, Error, ErrorKind, FencingToken, Leader, Operation, Result,
 };
-use futures::{StreamExt, stream};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use zookeeper_client as zk;
@@ -25,40 +24,63 @@ use crate::{mailbox, znode_name};
 /// limit the size of the response.
 const BATCH: usize = 128;
 
-/// Lists the queue, then reads each record. Fails with a retryable error if all records were deleted in
+/// The data and the stat of a znode.
+type Data = Result<(Vec<u8>, zk::Stat), zk::Error>;
+
+/// Lists the queue, then reads its records. Fails with a retryable error if all records were deleted in
 /// between.
 pub(crate) async fn queue(session: &Session, path: &str) -> Result<Vec<CandidateStatus>> {
     session.catch_up(Operation::Observe).await?;
-    let queue = znode_name::queue(session.candidates(path).await?);
-    let reads = queue.into_iter().map(|name| read(session, path, name));
-    let mut reads = stream::iter(reads).buffered(RequestLimiter::DEFAULT);
-    let mut candidates = Vec::new();
+    let names = znode_name::queue(session.candidates(path).await?);
+    let paths: Vec<_> = names.iter().map(|name| format!("{path}/{name}")).collect();
+    let mut records = Vec::new();
     let mut gone = false;
-    while let Some(read) = reads.next().await {
+    for (name, read) in names.iter().zip(data(session, &paths).await?) {
         match read {
-            Ok(Some(mut candidate)) => {
-                // Only the leader has a token, and the leader is the first record that still exists.
-                candidate.token.take_if(|_| !candidates.is_empty());
-                candidates.push(candidate);
-            }
-            Ok(None) => {}
             Err(zk::Error::NoNode) => gone = true,
-            Err(error) => return Err(failed(error)),
+            read => records.push((name, read.map_err(failed)?)),
         }
     }
-    if gone && candidates.is_empty() {
-        Err(Error::new(ErrorKind::Unavailable, Operation::Observe))
-    } else {
-        Ok(candidates)
+    match statuses(records) {
+        none if gone && none.is_empty() => Err(Error::new(ErrorKind::Unavailable, Operation::Observe)),
+        candidates => Ok(candidates),
     }
 }
 
-async fn read(session: &Session, path: &str, name: String) -> Result<Option<CandidateStatus>, zk::Error> {
-    let permit = session.permit(&session.observing).await;
-    let read = session.client.get_data(&format!("{path}/{name}")).await;
-    permit.answered();
-    let (value, stat) = read?;
-    Ok(status(&name, value, &stat))
+/// Like [`queue`], for many elections. Leaves out those that cannot be read, or that lose a record meanwhile.
+pub(crate) async fn queues(
+    session: &Session,
+    root: &str,
+    elections: &[ElectionName],
+) -> Result<HashMap<ElectionName, ListedQueue>> {
+    session.catch_up(Operation::Observe).await?;
+    let listed = children(session, root, elections).await?;
+    let listed: Vec<_> =
+        listed.into_iter().map(|(election, names)| (election, znode_name::queue(names))).collect();
+    let mut paths = Vec::new();
+    for (election, names) in &listed {
+        paths.extend(names.iter().map(|name| format!("{root}/{election}/{name}")));
+    }
+    let mut reads = data(session, &paths).await?.into_iter();
+    let mut queues = HashMap::new();
+    for (election, names) in listed {
+        let records: Vec<_> =
+            names.iter().zip(&mut reads).filter_map(|(name, read)| Some((name, read.ok()?))).collect();
+        if records.len() == names.len() {
+            let heartbeat = names.first().and_then(|leader| znode_name::heartbeat_of(leader));
+            let leader_session = heartbeat.map(|heartbeat| heartbeat.session.to_string());
+            queues.insert(election.clone(), ListedQueue { candidates: statuses(records), leader_session });
+        }
+    }
+    Ok(queues)
+}
+
+/// Converts the records of a queue, which must be in order.
+fn statuses(records: Vec<(&String, (Vec<u8>, zk::Stat))>) -> Vec<CandidateStatus> {
+    let mut candidates: Vec<_> =
+        records.into_iter().filter_map(|(name, (value, stat))| status(name, value, &stat)).collect();
+    candidates.iter_mut().skip(1).for_each(|waiting| waiting.token = None);
+    candidates
 }
 
 /// Converts a record to a status, including the token that it would have as leader. Returns `None` if the
@@ -138,69 +160,83 @@ pub(crate) async fn leaders(
     let mut elections = session.candidates(root).await?;
     elections.retain(|name| name.starts_with(prefix));
     let elections: Vec<_> = elections.iter().filter_map(|name| ElectionName::new(name).ok()).collect();
+    let listed = children(session, root, &elections).await?;
+    let firsts: Vec<_> =
+        listed.iter().filter_map(|(election, names)| Some((*election, znode_name::first(names)?))).collect();
+    let paths: Vec<_> = firsts.iter().map(|(election, name)| format!("{root}/{election}/{name}")).collect();
+    let reads = data(session, &paths).await?;
     let mut leaders = BTreeMap::new();
-    for batch in elections.chunks(BATCH) {
-        let firsts = first_records(session, root, batch).await?;
-        let mut reader = session.client.new_multi_reader();
-        for (election, name) in &firsts {
-            reader.add_get_data(&format!("{root}/{election}/{name}")).map_err(failed)?;
-        }
-        for ((election, name), read) in firsts.into_iter().zip(commit(session, reader).await?) {
-            let first = match read {
-                zk::MultiReadResult::Data { data, stat } => status(&name, data, &stat),
-                zk::MultiReadResult::Error { err: zk::Error::NoAuth } => continue,
-                _ => None,
-            };
-            let first = match first {
-                Some(first) => Some(first),
-                // The first child has just been deleted, or is not a candidate. Another record may lead, so
-                // read the whole queue.
-                None => {
-                    let path = format!("{root}/{election}");
-                    match request_retry().run(|| queue(session, &path)).await {
-                        Err(error) if error.kind() == ErrorKind::PermissionDenied => continue,
-                        read => read?.into_iter().next(),
-                    }
+    for ((election, name), read) in firsts.into_iter().zip(reads) {
+        let first = match read {
+            Err(zk::Error::NoAuth) => continue,
+            read => read.ok().and_then(|(value, stat)| status(name, value, &stat)),
+        };
+        let first = match first {
+            Some(first) => Some(first),
+            // The first child has just been deleted, or is not a candidate. Another record may lead, so
+            // read the whole queue.
+            None => {
+                let path = format!("{root}/{election}");
+                match request_retry().run(|| queue(session, &path)).await {
+                    Err(error) if error.kind() == ErrorKind::PermissionDenied => continue,
+                    read => read?.into_iter().next(),
                 }
-            };
-            if let Some(CandidateStatus { id, value, token: Some(token), .. }) = first {
-                leaders.insert(election.clone(), Leader::new(id, value, token));
             }
+        };
+        if let Some(CandidateStatus { id, value, token: Some(token), .. }) = first {
+            leaders.insert(election.clone(), Leader::new(id, value, token));
         }
     }
     Ok(leaders)
 }
 
-/// Returns the name of the first record of each election that has any records.
-async fn first_records<'a>(
+/// Lists the children of each election that these credentials may read.
+async fn children<'a>(
     session: &Session,
     root: &str,
     elections: &'a [ElectionName],
-) -> Result<Vec<(&'a ElectionName, String)>> {
-    let mut reader = session.client.new_multi_reader();
-    for election in elections {
-        reader.add_get_children(&format!("{root}/{election}")).map_err(failed)?;
-    }
-    let mut firsts = Vec::new();
-    for (election, read) in elections.iter().zip(commit(session, reader).await?) {
+) -> Result<Vec<(&'a ElectionName, Vec<String>)>> {
+    let paths: Vec<_> = elections.iter().map(|election| format!("{root}/{election}")).collect();
+    let reads = read_each(session, &paths, |reader, path| reader.add_get_children(path)).await?;
+    let mut listed = Vec::new();
+    for (election, read) in elections.iter().zip(reads) {
         match read {
-            zk::MultiReadResult::Children { children } => {
-                firsts.extend(znode_name::first(&children).map(|name| (election, name.to_owned())));
-            }
-            zk::MultiReadResult::Error { err } if !matches!(err, zk::Error::NoNode | zk::Error::NoAuth) => {
-                return Err(failed(err));
-            }
+            zk::MultiReadResult::Children { children } => listed.push((election, children)),
+            zk::MultiReadResult::Error { err: zk::Error::NoNode } => listed.push((election, Vec::new())),
+            zk::MultiReadResult::Error { err } if err != zk::Error::NoAuth => return Err(failed(err)),
             _ => {}
         }
     }
-    Ok(firsts)
+    Ok(listed)
 }
 
-async fn commit(session: &Session, mut reader: zk::MultiReader<'_>) -> Result<Vec<zk::MultiReadResult>> {
-    let permit = session.permit(&session.observing).await;
-    let read = reader.commit().await;
-    permit.answered();
-    read.map_err(failed)
+/// Reads the znode at each path.
+pub(crate) async fn data(session: &Session, paths: &[String]) -> Result<Vec<Data>> {
+    let reads = read_each(session, paths, |reader, path| reader.add_get_data(path)).await?;
+    let data = |read| match read {
+        zk::MultiReadResult::Data { data, stat } => Ok((data, stat)),
+        zk::MultiReadResult::Error { err } => Err(err),
+        _ => Err(zk::Error::UnexpectedError("unexpected response to the read of a znode".into())),
+    };
+    Ok(reads.into_iter().map(data).collect())
+}
+
+/// Sends one request for each [`BATCH`] of paths.
+async fn read_each(
+    session: &Session,
+    paths: &[String],
+    add: fn(&mut zk::MultiReader<'_>, &str) -> Result<(), zk::Error>,
+) -> Result<Vec<zk::MultiReadResult>> {
+    let mut reads = Vec::new();
+    for batch in paths.chunks(BATCH) {
+        let mut reader = session.client.new_multi_reader();
+        batch.iter().try_for_each(|path| add(&mut reader, path)).map_err(failed)?;
+        let permit = session.permit(&session.observing).await;
+        let read = reader.commit().await;
+        permit.answered();
+        reads.extend(read.map_err(failed)?);
+    }
+    Ok(reads)
 }
 
 fn failed(error: zk::Error) -> Error {

@@ -14,6 +14,7 @@ use tokio::time::{interval, sleep};
 use zookeeper_client as zk;
 
 use crate::acl::Access;
+use crate::batch::Batches;
 use crate::config::Config;
 use crate::error::ClientError;
 use crate::own_records::OwnRecords;
@@ -102,6 +103,7 @@ pub struct Session {
     pub(crate) zxid: AtomicI64,
     pub(crate) watch_budget: WatchBudget,
     pub(crate) own_records: Arc<OwnRecords>,
+    pub(crate) batches: Batches,
     /// Whether only this library uses the client. If so, a record of this session that is not in
     /// `own_records` belongs to no candidate, and can be deleted.
     exclusive: bool,
@@ -189,6 +191,7 @@ impl Session {
             zxid: AtomicI64::new(0),
             watch_budget: WatchBudget::new(chroot),
             own_records: Arc::new(OwnRecords::new(chroot)),
+            batches: Batches::default(),
             exclusive: true,
             joining: Arc::default(),
             leaving: Arc::default(),

@@ -62,7 +62,9 @@ pub(crate) struct Serve {
     /// Before this process resigns, it waits until the responses that it has sent have expired.
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = positive, requires = "campaign")]
     valid_for: Duration,
-    /// How often to poll scheduled jobs and shard ownership. Leaders and candidates are watched, not polled
+    /// How often to poll shard ownership, and scheduled jobs while a tick is due
+    ///
+    /// An idle job is polled less and less often, but at least once a minute. Leaders and candidates are watched, not polled.
     #[arg(long, value_name = "DURATION", default_value = "1s", value_parser = positive)]
     refresh: Duration,
 }

@@ -9,6 +9,7 @@ use election::{
     schedule::Outcome,
     shards::{ShardGroup, group_of},
 };
+use election_core::recipe;
 use futures::{StreamExt, TryStreamExt, stream};
 use serde::Serialize;
 
@@ -21,7 +22,7 @@ use crate::{
     ticks::Ticks,
 };
 
-/// Number of elections that are read concurrently. Each read may wait for the leader to renew its session.
+/// Number of shard groups that are read concurrently.
 const AT_A_TIME: usize = 256;
 
 /// Maximum number of shard ranges in a table row.
@@ -78,18 +79,16 @@ impl Status {
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
         let coordinator = global.connect(Role::Observer).await?;
         let is_listing = self.elections.is_empty();
-        let elections = if is_listing { coordinator.elections().await? } else { self.elections };
-        let names = elections.iter().map(ElectionName::as_str);
+        let mut elections = if is_listing { coordinator.elections().await? } else { self.elections };
         let (reports, groups) = if is_listing {
-            let groups =
-                read_groups(&coordinator, names.clone().filter_map(group_of).collect(), is_listing).await?;
-            let others = names.filter(|name| !groups.iter().any(|group| group.handle.has_election(name)));
-            (read_elections(&coordinator, others.collect(), is_listing, self.start_delay).await?, groups)
+            let names = elections.iter().filter_map(|name| group_of(name.as_str())).collect();
+            let groups = read_groups(&coordinator, names, is_listing).await?;
+            elections.retain(|name| !groups.iter().any(|group| group.handle.has_election(name.as_str())));
+            (read_elections(&coordinator, &elections, is_listing, self.start_delay).await?, groups)
         } else {
             // As in `elect serve`, a name means a shard group only if the election of that name has no
             // candidates.
-            let mut reports =
-                read_elections(&coordinator, names.collect(), is_listing, self.start_delay).await?;
+            let mut reports = read_elections(&coordinator, &elections, is_listing, self.start_delay).await?;
             let unused =
                 reports.iter().filter(|report| report.queue.is_empty()).map(|report| report.election);
             let groups = read_groups(&coordinator, unused.collect(), is_listing).await?;
@@ -142,17 +141,21 @@ fn if_readable<T>(read: election::Result<T>, is_listing: bool) -> election::Resu
 
 async fn read_elections<'a>(
     coordinator: &Coordinator,
-    names: Vec<&'a str>,
+    names: &'a [ElectionName],
     is_listing: bool,
     start_delay: Duration,
 ) -> Result<Vec<Report<'a>>> {
-    let reads = names.into_iter().map(async |election| {
-        let candidates = if_readable(coordinator.live_candidates(election).await, is_listing)?;
-        let queue = candidates.map(Queue::from).unwrap_or_default();
-        let ticks = Ticks::read(coordinator, election, start_delay).await?;
-        anyhow::Ok(Report { election, queue, ticks })
-    });
-    stream::iter(reads).buffered(AT_A_TIME).try_collect().await
+    let queues = recipe::live_candidates(coordinator, names).await?;
+    // Read the checkpoints last, because the queues may take a TTL.
+    let checkpoints = recipe::checkpoints(coordinator, names).await?;
+    let mut reports = Vec::new();
+    for ((election, candidates), checkpoint) in
+        names.iter().map(ElectionName::as_str).zip(queues).zip(checkpoints)
+    {
+        let queue = if_readable(candidates, is_listing)?.map(Queue::from).unwrap_or_default();
+        reports.push(Report { election, queue, ticks: Ticks::of(election, checkpoint, start_delay)? });
+    }
+    Ok(reports)
 }
 
 /// Reads the shard groups among `names`, and skips the other names.

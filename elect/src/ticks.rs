@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use election::{
-    Coordinator, ErrorKind,
+    Checkpoint, ErrorKind,
     schedule::{Counts, Gap, LastRun, Outcome, State, Tick, WallClock, report},
 };
 use election_core::backend::should_log;
@@ -84,18 +84,24 @@ impl Ticks {
         }
     }
 
-    /// Reads a job's progress. Fails only with retryable errors.
+    /// Returns how long nothing is due, so that only a new leader would change the job's progress.
+    pub(crate) fn idle_for(&self) -> Duration {
+        let until = |due: Tick| due.time().duration_since(WallClock::system().now()).unwrap_or_default();
+        self.due.map_or(Duration::MAX, until)
+    }
+
+    /// Decodes a job's progress from the result of reading its checkpoint. Fails only with retryable errors.
     ///
     /// Returns `None` if the election has no schedule, or if permissions forbid reading its checkpoint. The
     /// leader can still be reported in those cases.
     ///
     /// `start_delay` is how late a timer may start a job whose processes exit between ticks.
-    pub(crate) async fn read(
-        coordinator: &Coordinator,
+    pub(crate) fn of(
         election: &str,
+        read: election::Result<Checkpoint>,
         start_delay: Duration,
     ) -> election::Result<Option<Self>> {
-        let read = coordinator.checkpoint(election).await.and_then(|checkpoint| State::read(&checkpoint));
+        let read = read.and_then(|checkpoint| State::read(&checkpoint));
         let state = match read {
             Err(error) if !error.is_retryable() => {
                 if error.kind() != ErrorKind::Refused && should_log("the checkpoint cannot be read") {

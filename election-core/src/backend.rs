@@ -23,6 +23,7 @@
 //! - [`lossy_version`]: refuses a server whose version loses acknowledged writes.
 //! - [`is_trusted_host`]: protects an HTTP endpoint on loopback from DNS rebinding.
 //! - [`RequestLimiter`]: bounds the requests in flight, so that campaigns cannot starve renewals.
+//! - [`Batcher`]: combines concurrent joins and removals into few requests.
 //! - [`ExpiryTimers`], [`pad_for_drift`] and [`time_left`]: wait until another process's session has expired.
 //! - [`Evictor`]: expires sessions sooner than a server with a minimum TTL would.
 //! - [`align_nearest`] and [`align_down`]: sleeps that cost fewer wake-ups.
@@ -35,6 +36,7 @@
 //! `Checkpoint::with_epoch_age`.
 
 mod address_check;
+mod batcher;
 mod credentials;
 mod dns_rebinding;
 mod eviction;
@@ -68,6 +70,7 @@ pub use crate::util::random::random;
 pub use crate::util::runtime::{runtime, try_runtime};
 pub use crate::util::timer_slots::{align_down, align_nearest, one_thread};
 pub use address_check::{ProbeResult, log_address_move, until_address_moves};
+pub use batcher::{BatchResponse, Batched, Batcher, InFlight};
 #[cfg(feature = "tls")]
 pub use credentials::crypto_provider;
 pub use credentials::{Credentials, Secret, Secrets};
@@ -83,5 +86,5 @@ pub use mailbox::{MAX_REQUEST_BYTES, Mailbox};
 pub use record_name::{check_record_format, record_id, unknown_format};
 pub use retry::{Retry, ServerList};
 pub use revoker::{Revoke, Revoker};
-pub use service::{Backend, BackendConfig, CandidateRecord, Joined};
+pub use service::{Backend, BackendConfig, CandidateRecord, Joined, ListedQueue};
 pub use session::{SessionService, Sessions, malformed_handle};

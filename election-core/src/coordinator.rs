@@ -169,8 +169,8 @@ impl Coordinator {
     /// intermediate states, but never the latest state.
     ///
     /// While the service is unreachable, the stream yields retryable errors and stays open. Any other error
-    /// ends the stream. Each change causes a read of all candidates' records. To track only the leader, use
-    /// [`observe`](Elector::observe).
+    /// ends the stream. Each change causes a read of all candidates' records, which the coordinator's streams of that
+    /// election share. To track only the leader, use [`observe`](Elector::observe).
     ///
     /// # Cancel safety
     /// Dropping the stream ends the observation.

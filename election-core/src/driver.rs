@@ -2,10 +2,12 @@
 //!
 //! This module calls the traits in [`backend`](crate::backend). A backend never calls this module.
 
+mod bulk_reads;
 mod campaign;
 mod candidacy;
 mod grant;
 mod observe;
+mod observe_queue;
 mod responder;
 mod session;
 pub(crate) mod shared;
@@ -27,7 +29,8 @@ use tokio::sync::oneshot;
 use tokio::time::{Instant, sleep};
 
 use self::campaign::{campaign, campaign_and_yield};
-use self::observe::{observe, observe_candidates};
+use self::observe::observe;
+use self::observe_queue::observe_candidates;
 use self::shared::Shared;
 use self::transfer::transfer;
 use self::yielding::{Request, send, transfer_lock};
@@ -61,6 +64,14 @@ pub(crate) trait Driver: Any + Send + Sync {
     ) -> BoxStream<'static, Result<Vec<CandidateStatus>>>;
     async fn candidates(self: Arc<Self>, election: ElectionName) -> Result<Vec<CandidateStatus>>;
     async fn live_candidates(self: Arc<Self>, election: ElectionName) -> Result<Vec<CandidateStatus>>;
+    async fn read_queues(
+        self: Arc<Self>,
+        elections: Arc<[ElectionName]>,
+    ) -> Result<Vec<Result<Vec<CandidateStatus>>>>;
+    async fn read_checkpoints(
+        self: Arc<Self>,
+        elections: Arc<[ElectionName]>,
+    ) -> Result<Vec<Result<Checkpoint>>>;
     async fn leaders(self: Arc<Self>, prefix: String) -> Result<BTreeMap<ElectionName, Leader>>;
     async fn checkpoints(self: Arc<Self>) -> Result<Vec<ElectionName>>;
     async fn checkpoint(self: Arc<Self>, election: ElectionName) -> Result<Checkpoint>;
@@ -169,6 +180,20 @@ impl<B: Backend> Driver for Shared<B> {
                 return Ok(queue);
             }
         }
+    }
+
+    async fn read_queues(
+        self: Arc<Self>,
+        elections: Arc<[ElectionName]>,
+    ) -> Result<Vec<Result<Vec<CandidateStatus>>>> {
+        bulk_reads::live_candidates(&self, elections).await
+    }
+
+    async fn read_checkpoints(
+        self: Arc<Self>,
+        elections: Arc<[ElectionName]>,
+    ) -> Result<Vec<Result<Checkpoint>>> {
+        bulk_reads::checkpoints(&self, elections).await
     }
 
     async fn leaders(self: Arc<Self>, prefix: String) -> Result<BTreeMap<ElectionName, Leader>> {

@@ -12,12 +12,15 @@
 //! | keep transfers and priorities from moving a candidate | [`CandidateExt`] |
 //! | ask a leader to hand over at a convenient moment | [`request_turn`] |
 //! | tell whether the worker leads in one of several elections | [`status_in`] |
+//! | read many elections in few requests | [`live_candidates`], [`checkpoints`] |
 //! | read the backend's limits, and run on its runtime | [`Profile`] |
 //!
 //! The remaining items are helpers that backends use too.
 
 use crate::candidate::ElectionName;
+use crate::checkpoint::Checkpoint;
 use crate::coordinator::Coordinator;
+use crate::elector::CandidateStatus;
 use crate::error::Result;
 use crate::worker::status::LeaderStatus;
 
@@ -64,4 +67,32 @@ pub fn status_in(status: &LeaderStatus, election: &ElectionName) -> LeaderStatus
 /// If the future is dropped, the request may or may not arrive.
 pub async fn request_turn(coordinator: &Coordinator, name: &str) -> Result<()> {
     coordinator.driver.clone().request_turn(coordinator.name(name)?).await
+}
+
+/// Returns the result of [`Coordinator::live_candidates`] for each election, in few requests.
+///
+/// # Errors
+/// The first retryable error. Any other error is the result of its election.
+///
+/// # Cancel safety
+/// Cancel safe.
+pub async fn live_candidates(
+    coordinator: &Coordinator,
+    elections: &[ElectionName],
+) -> Result<Vec<Result<Vec<CandidateStatus>>>> {
+    coordinator.driver.clone().read_queues(elections.into()).await
+}
+
+/// Returns the result of [`Coordinator::checkpoint`] for each election, in few requests.
+///
+/// # Errors
+/// As [`live_candidates`].
+///
+/// # Cancel safety
+/// Cancel safe: it only reads.
+pub async fn checkpoints(
+    coordinator: &Coordinator,
+    elections: &[ElectionName],
+) -> Result<Vec<Result<Checkpoint>>> {
+    coordinator.driver.clone().read_checkpoints(elections.into()).await
 }

@@ -33,7 +33,12 @@ impl Fixture {
         let mut records = Vec::new();
         for i in 0..count {
             let key = format!("/election/billing/{i:04}").into_bytes();
-            let request = (b"/election/billing/".as_slice(), key.as_slice(), b"value".as_slice(), lease);
+            let request = requests::NewRecord {
+                prefix: b"/election/billing/",
+                key: &key,
+                value: &"value".into(),
+                lease,
+            };
             let created = requests::create(&servers, Timeouts::once(TTL), request).await.unwrap();
             let election = ElectionName::new("billing").unwrap();
             let record = Arc::new(Record::new(election, key, created.created, created.version));
@@ -108,7 +113,7 @@ async fn a_record_that_vanished_is_deposed_and_the_others_are_moved() {
     for (place, record) in fixture.records.iter().enumerate() {
         assert_eq!(record.is_gone(), place == 3 || place == MAX_TXN_OPS + 5, "{place}");
     }
-    let left = fixture.records.iter().filter(|record| fixture.session.record(record.created).is_some());
+    let left = fixture.records.iter().filter(|record| fixture.session.record(record.id()).is_some());
     assert_eq!(left.count(), MAX_TXN_OPS + 8);
     assert_eq!(fixture.leases_of_records().await, fixture.own_leases());
 }

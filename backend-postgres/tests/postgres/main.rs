@@ -5,6 +5,7 @@
 
 mod adapters;
 mod advisory_locks;
+mod batches;
 mod checkpoints;
 mod cost;
 mod failover;

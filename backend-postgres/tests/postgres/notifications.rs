@@ -15,13 +15,13 @@ use crate::support::{
 };
 
 /// An independent client that listens on the schema's notification channel.
-struct Listener {
+pub(crate) struct Listener {
     client: Client,
     payloads: UnboundedReceiver<String>,
 }
 
 impl Listener {
-    async fn start(postgres: &Postgres) -> Result<Self> {
+    pub(crate) async fn start(postgres: &Postgres) -> Result<Self> {
         let (client, mut connection) = tokio_postgres::connect(&postgres.url(), NoTls).await?;
         let (sender, payloads) = unbounded_channel();
         tokio::spawn(async move {
@@ -36,7 +36,7 @@ impl Listener {
     }
 
     /// Returns the payloads received since the last call.
-    async fn heard(&mut self) -> Result<Vec<String>> {
+    pub(crate) async fn heard(&mut self) -> Result<Vec<String>> {
         self.client.batch_execute("NOTIFY election, 'end'").await?;
         let mut heard = Vec::new();
         loop {

@@ -10,7 +10,10 @@ use std::{
 
 use anyhow::Result;
 use election::{Coordinator, ElectionName, schedule::report, shards::group_of};
-use election_core::backend::{ErrorExt, should_log};
+use election_core::{
+    backend::{ErrorExt, should_log},
+    recipe,
+};
 use futures::{
     StreamExt,
     future::{AbortHandle, abortable},
@@ -21,8 +24,7 @@ use tokio::{sync::watch, time::sleep};
 use super::{RETRY_AFTER, tracker::Tracker};
 use crate::ticks::Ticks;
 
-/// Number of `--refresh` intervals between searches. A search is expensive, because it reads every
-/// checkpoint.
+/// Number of `--refresh` intervals between searches. A search is expensive, because it lists all elections.
 const REFRESHES_PER_SEARCH: u32 = 10;
 
 /// Keeps a tracker for each job in `served`.
@@ -38,7 +40,7 @@ pub(super) async fn follow(
         }
     };
     let pauses = stream::iter([Duration::ZERO]).chain(stream::repeat(refresh * REFRESHES_PER_SEARCH));
-    let mut searches = pin!(pauses.then(sleep).then(|()| search(coordinator)));
+    let mut searches = pin!(pauses.then(sleep).then(|()| search(coordinator, served)));
     let mut tracked = BTreeMap::<ElectionName, (Arc<Tracker>, AbortHandle)>::new();
     let mut running = FuturesUnordered::new();
     let mut has_listed = false;
@@ -75,12 +77,20 @@ pub(super) async fn follow(
     }
 }
 
-async fn search(coordinator: &Coordinator) -> election::Result<BTreeSet<ElectionName>> {
-    let mut found = BTreeSet::new();
-    for election in coordinator.elections().await? {
-        if group_of(election.as_str()).is_none()
-            && Ticks::read(coordinator, election.as_str(), Duration::ZERO).await?.is_some()
-        {
+/// Returns the elections that are jobs. Reads only the checkpoints that no tracker knows to belong to a job.
+async fn search(
+    coordinator: &Coordinator,
+    served: &watch::Sender<Vec<Arc<Tracker>>>,
+) -> election::Result<BTreeSet<ElectionName>> {
+    let mut elections = coordinator.elections().await?;
+    elections.retain(|election| group_of(election.as_str()).is_none());
+    let jobs: BTreeSet<_> =
+        served.borrow().iter().filter(|it| it.is_job()).map(|it| it.election().to_owned()).collect();
+    let mut found: BTreeSet<_> =
+        elections.extract_if(.., |election| jobs.contains(election.as_str())).collect();
+    let checkpoints = recipe::checkpoints(coordinator, &elections).await?;
+    for (election, checkpoint) in elections.into_iter().zip(checkpoints) {
+        if Ticks::of(election.as_str(), checkpoint, Duration::ZERO)?.is_some() {
             found.insert(election);
         }
     }

@@ -29,8 +29,8 @@ const LONGEST_PAUSE: Duration = Duration::from_secs(3);
 /// How often the watch loop wakes up to record that this process is not paused.
 const LOOK_EVERY: Duration = Duration::from_millis(250);
 
-/// Maximum interval between reads of a checkpoint that has no schedule, unless `--refresh` is longer.
-const WITHOUT_SCHEDULE: Duration = Duration::from_secs(60);
+/// Maximum interval between reads of a checkpoint while no tick is due, unless `--refresh` is longer.
+const WHILE_IDLE: Duration = Duration::from_secs(60);
 
 pub(super) struct Tracker {
     election: ElectionName,
@@ -132,6 +132,10 @@ impl Tracker {
 
     pub(super) fn election(&self) -> &str {
         self.election.as_str()
+    }
+
+    pub(super) fn is_job(&self) -> bool {
+        self.known.borrow().ticks.is_some()
     }
 
     pub(super) fn has_failed(&self) -> bool {
@@ -250,8 +254,8 @@ impl Tracker {
         }
     }
 
-    /// Polls the scheduled job's progress, because a checkpoint cannot be watched. If the checkpoint has no
-    /// schedule, the polling interval doubles up to a limit. A change of leader resets the interval.
+    /// Polls the scheduled job's progress, because a checkpoint cannot be watched. While no tick is due, the polling
+    /// interval doubles up to a limit. A change of leader resets the interval.
     async fn read_ticks(&self, coordinator: &Coordinator, refresh: Duration) -> ! {
         let token = |known: &Known| known.read.state.leader().map(|leader| leader.token);
         let mut changes = self.known.subscribe();
@@ -259,10 +263,12 @@ impl Tracker {
         let mut counted = Counts::default();
         loop {
             let leader = token(&self.known.borrow());
-            let read = Ticks::read(coordinator, self.election(), Duration::ZERO).await;
-            if !matches!(read, Ok(None)) {
-                pause = refresh;
-            }
+            let read =
+                Ticks::of(self.election(), coordinator.checkpoint(self.election()).await, Duration::ZERO);
+            let idle = read
+                .as_ref()
+                .map_or(Duration::ZERO, |ticks| ticks.as_ref().map_or(WHILE_IDLE, Ticks::idle_for));
+            pause = pause.min(idle).min(WHILE_IDLE).max(refresh);
             if let Ok(Some(ticks)) = &read {
                 ticks.export(self.election(), &mut counted);
             }
@@ -270,7 +276,7 @@ impl Tracker {
             let changed = changes.wait_for(|known| token(known) != leader).map(drop);
             pause = match tokio::time::timeout(pause, changed).await {
                 Ok(()) => refresh,
-                Err(_) => (pause * 2).min(WITHOUT_SCHEDULE).max(refresh),
+                Err(_) => pause * 2,
             };
         }
     }
@@ -514,7 +520,10 @@ impl<F: FnMut()> Drop for OnDrop<F> {
 
 #[cfg(test)]
 mod tests {
-    use election::memory::Service;
+    use std::sync::Arc;
+    use std::sync::atomic::{AtomicUsize, Ordering::Relaxed};
+
+    use election::{memory::Service, schedule::Job};
 
     use super::*;
 
@@ -527,6 +536,25 @@ mod tests {
         let shutdown = tokio::time::sleep(Duration::from_secs(1));
         service.connect().worker("e").stop_on(shutdown).run(|it| tracker.lead(it)).await?;
         assert!(tokio::time::Instant::now() >= until);
+        Ok(())
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_idle_job_is_read_once_a_minute() -> Result<()> {
+        let service = Service::builder().clock(election::clock::TokioClock::new()).build()?;
+        let coordinator = service.connect();
+        let job = Job::new(&coordinator, "e", "CRON_TZ=UTC @yearly".parse()?)?;
+        job.run_once(async |_| anyhow::Ok(())).await?;
+        let reads = Arc::new(AtomicUsize::new(0));
+        let counter = reads.clone();
+        election::memory::fail_requests(&coordinator, move |operation| {
+            counter.fetch_add(usize::from(operation == election_core::Operation::Checkpoint), Relaxed);
+            None
+        });
+        let tracker = Tracker::new("e".parse()?, None, Duration::ZERO);
+        let hour = tokio::time::sleep(Duration::from_hours(1));
+        tracker.follow(&coordinator, Duration::from_secs(1), hour).await?;
+        assert!(tracker.is_job() && (60..70).contains(&reads.load(Relaxed)), "{reads:?}");
         Ok(())
     }
 

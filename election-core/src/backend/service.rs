@@ -1,6 +1,6 @@
 //! [`Backend`] and [`CandidateRecord`]: the interface between the coordinator and a coordination service.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::ops::ControlFlow;
 use std::sync::Arc;
 
@@ -91,6 +91,19 @@ pub trait Backend: SessionService + Sized {
         election: &ElectionName,
     ) -> impl Future<Output = Result<Vec<CandidateStatus>>> + Send;
 
+    /// Reads the queues of many elections as [`list`](Self::list) does, but in few requests. The coordinator lists each
+    /// election that is left out, so leave out any that is difficult or unreadable. The default leaves out all.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    fn read_queues(
+        &self,
+        _sessions: &Sessions<Self>,
+        _elections: &[ElectionName],
+    ) -> impl Future<Output = Result<HashMap<ElectionName, ListedQueue>>> + Send {
+        async { Ok(HashMap::new()) }
+    }
+
     /// Returns `true` once the election's leader has been seen alive, or `false` once there is no leader.
     /// After a leader has been found dead, later calls must not list or observe that leader.
     ///
@@ -167,6 +180,18 @@ pub trait Backend: SessionService + Sized {
         sessions: &Sessions<Self>,
         election: &ElectionName,
     ) -> impl Future<Output = Result<Checkpoint>> + Send;
+
+    /// Like [`read_queues`](Self::read_queues), for checkpoints.
+    ///
+    /// # Errors
+    /// As [`list`](Self::list).
+    fn read_checkpoints(
+        &self,
+        _sessions: &Sessions<Self>,
+        _elections: &[ElectionName],
+    ) -> impl Future<Output = Result<HashMap<ElectionName, Checkpoint>>> + Send {
+        async { Ok(HashMap::new()) }
+    }
 
     /// Returns the names of the elections that have a checkpoint, in any order.
     ///
@@ -363,4 +388,14 @@ pub enum Joined<P> {
     First(FencingToken),
     /// The record has to wait behind other records.
     Behind(P),
+}
+
+/// One of the queues that [`Backend::read_queues`] returns.
+#[derive(Debug, Default)]
+pub struct ListedQueue {
+    /// The result of [`Backend::list`].
+    pub candidates: Vec<CandidateStatus>,
+    /// Identifies the leader's session, if [`Backend::confirm_leader`] must check that it is alive. The coordinator checks
+    /// only one leader of each session.
+    pub leader_session: Option<String>,
 }

@@ -1,17 +1,15 @@
-//! Observers: one task watches an election's leader on behalf of all its observers in the process. An observer of the
-//! whole queue has a task of its own.
+//! Observers: one task watches an election's leader on behalf of all its observers in the process.
 
 use std::sync::Arc;
 use std::time::Duration;
 
-use futures::stream::{self, BoxStream, StreamExt, unfold};
-use tokio::sync::{Notify, watch};
+use futures::stream::{self, StreamExt, unfold};
 use tokio::time::sleep;
 
 use super::shared::Shared;
 use crate::backend::{Backend, LeaderFeed};
 use crate::candidate::ElectionName;
-use crate::elector::{CandidateStatus, LeaderEvents};
+use crate::elector::LeaderEvents;
 use crate::error::{Error, ErrorExt, ErrorKind, Operation, Result};
 use crate::util::backoff::Backoff;
 use crate::util::log_throttle::should_log;
@@ -100,7 +98,7 @@ async fn follow<B: Backend>(
 
 /// After a refusal, tries a read before the next watch. A refused watch can disturb the other elections: on
 /// etcd, it restarts the stream that all watches share.
-async fn check_readable<B: Backend>(
+pub(super) async fn check_readable<B: Backend>(
     coordinator: &Shared<B>,
     election: &ElectionName,
     is_refused: bool,
@@ -111,84 +109,7 @@ async fn check_readable<B: Backend>(
     Ok(())
 }
 
-fn reconnection_backoff(backend: &impl Backend) -> Backoff {
+pub(super) fn reconnection_backoff(backend: &impl Backend) -> Backoff {
     let longest = (backend.options().ttl / 6).min(Duration::from_secs(1));
     Backoff::new(longest / 64, longest)
-}
-
-/// The channel that holds the latest listing of an observed queue, or the latest error.
-type Latest = watch::Sender<Option<Result<Vec<CandidateStatus>>>>;
-
-/// Implements [`Coordinator::observe_candidates`](crate::Coordinator::observe_candidates).
-pub(super) fn observe_candidates<B: Backend>(
-    coordinator: Arc<Shared<B>>,
-    election: ElectionName,
-) -> BoxStream<'static, Result<Vec<CandidateStatus>>> {
-    if let Err(error) = coordinator.sessions.check_process() {
-        return stream::iter([Err(error.within(B::BACKEND, Operation::Observe, election.as_str()))]).boxed();
-    }
-    let (latest, lists) = watch::channel(None);
-    coordinator.runtime.clone().spawn(async move {
-        let error = tokio::select! {
-            biased;
-            () = coordinator.sessions.closed() => Error::new(ErrorKind::Closed, Operation::Observe),
-            () = latest.closed() => return,
-            error = follow_queue(&coordinator, &election, &latest) => error,
-        };
-        latest.send_replace(Some(Err(error.within(B::BACKEND, Operation::Observe, election.as_str()))));
-    });
-    let next = |mut lists: watch::Receiver<Option<_>>| async {
-        lists.changed().await.ok()?;
-        let list = lists.borrow_and_update().clone()?;
-        Some((list, lists))
-    };
-    unfold(lists, next).boxed()
-}
-
-/// Lists the queue after each change, across outages, and returns the error that ends the observation.
-async fn follow_queue<B: Backend>(
-    coordinator: &Shared<B>,
-    election: &ElectionName,
-    latest: &Latest,
-) -> Error {
-    let Shared { backend, sessions, .. } = coordinator;
-    let tracker = coordinator.registry.tracker(election);
-    let mut backoff = reconnection_backoff(&**backend);
-    let mut is_refused = false;
-    loop {
-        let changed = Notify::new();
-        let mut has_listed = false;
-        let watch = async {
-            check_readable(coordinator, election, is_refused).await?;
-            backend.watch_queue(sessions, election, &changed).await
-        };
-        let list = async {
-            loop {
-                changed.notified().await;
-                let queue = backend.list(sessions, election).await?;
-                tracker.observed();
-                has_listed = true;
-                latest.send_if_modified(|latest| {
-                    let is_new = !matches!(latest, Some(Ok(known)) if *known == queue);
-                    *latest = Some(Ok(queue));
-                    is_new
-                });
-            }
-        };
-        let followed: Result<()> = tokio::select! {
-            biased;
-            watched = watch => watched,
-            listed = list => listed,
-        };
-        is_refused = followed.as_ref().is_err_and(|error| !error.is_retryable());
-        if has_listed && !is_refused {
-            backoff.reset();
-        }
-        match followed.map_err(|error| coordinator.classify(error, Operation::Observe, Some(election))) {
-            Ok(()) => {}
-            Err(error) if error.is_retryable() => drop(latest.send_replace(Some(Err(error)))),
-            Err(error) => return error,
-        }
-        sleep(backoff.next_delay()).await;
-    }
 }

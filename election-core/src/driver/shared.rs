@@ -5,6 +5,7 @@ use std::sync::Arc;
 use tokio::runtime::Handle;
 
 use super::grant::Grants;
+use super::observe_queue::QueueObservers;
 use crate::backend::feed::Observers;
 use crate::backend::outage::retryable_if;
 use crate::backend::{Backend, HandleStore, Sessions};
@@ -23,6 +24,7 @@ pub(crate) struct Shared<B: Backend> {
     pub(super) runtime: Handle,
     pub(super) grants: Arc<Grants>,
     pub(super) observers: Observers,
+    pub(super) queue_observers: QueueObservers,
     pub(super) registry: Arc<Registry>,
     pub(super) clock: Arc<dyn Clock>,
 }
@@ -60,6 +62,7 @@ impl<B: Backend> Shared<B> {
             runtime,
             grants,
             observers: Observers::default(),
+            queue_observers: QueueObservers::default(),
             registry,
             clock,
         })

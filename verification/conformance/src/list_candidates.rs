@@ -1,7 +1,8 @@
 //! Listing the candidates of an election.
 
-use election_core::{CandidateStatus, ElectionName, ErrorKind, FencingToken};
+use election_core::{CandidateStatus, ElectionName, ErrorKind, FencingToken, recipe};
 
+use super::checkpoint::save;
 use super::fixture::{Fixture, Process};
 use super::helpers::{
     Campaign, HANG_TIMEOUT, MAX_POLLS, PollOutcome, candidate, cycle, drop_at_poll, eventually, lead,
@@ -90,6 +91,33 @@ pub async fn only_a_living_leader_is_listed_as_alive(fixture: &dyn Fixture) {
     first.crash();
     let failure = unwatched_expiry(fixture, &election).await;
     assert!(live_tokens().await.is_empty(), "{failure}");
+}
+
+/// A newly started process that reads many elections at once gets the same queues and checkpoints as from single reads.
+pub async fn many_elections_are_read_like_single_ones(fixture: &dyn Fixture) {
+    let ([living, crashing], _) = setup(fixture).await;
+    let names =
+        ["shared", "led", "dead", "dead-too", "retired", "unused", "led"].map(|name| fixture.election(name));
+    let leaders = [lead(&*living, &names[0]).await, lead(&*living, &names[1]).await];
+    let _waiting = Campaign::queued(fixture, &*living, &names[0], 2).await;
+    let _dead = [lead(&*crashing, &names[2]).await, lead(&*crashing, &names[3]).await];
+    let retired = lead(&*living, &names[4]).await;
+    let saved = [save(&leaders[1], b"led").await.value, save(&retired, b"retired").await.value];
+    retired.resign().await.expect("confirmed");
+    crashing.crash();
+    let failure = unwatched_expiry(fixture, &names[2]).await;
+
+    let reader = fixture.process().await;
+    let queues = retrying("the queues", || recipe::live_candidates(reader.coordinator(), &names)).await;
+    let queues: Vec<_> = queues.expect("no outage").into_iter().map(|queue| queue.expect("a list")).collect();
+    assert!(queues[2].is_empty() && queues[3].is_empty(), "{failure}");
+    let [shared, led] = leaders.each_ref().map(|leader| Some(leader.token()));
+    let tokens: Vec<Vec<_>> = queues.iter().map(|queue| queue.iter().map(|it| it.token).collect()).collect();
+    assert_eq!(tokens, [&[shared, None][..], &[led], &[], &[], &[], &[], &[led]]);
+    assert_eq!(queues[0], list(&*reader, &names[0]).await);
+    let checkpoints = retrying("the checkpoints", || recipe::checkpoints(reader.coordinator(), &names)).await;
+    let values = checkpoints.expect("no outage").into_iter().map(|read| read.expect("a checkpoint").value);
+    assert_eq!(Vec::from_iter(values), [&[][..], &saved[0], &[], &[], &saved[1], &[], &saved[0]]);
 }
 
 /// Dropping the future of a list at any await point affects neither the election nor later lists.

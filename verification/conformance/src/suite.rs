@@ -151,6 +151,7 @@ macro_rules! conformance_tests {
                 candidates_are_listed_in_the_order_of_the_queue
                 a_list_is_never_older_than_a_claim_before_it
                 only_a_living_leader_is_listed_as_alive
+                many_elections_are_read_like_single_ones
                 a_list_dropped_anywhere_changes_nothing
                 listing_fails_in_bounded_time
             }

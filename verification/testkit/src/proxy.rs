@@ -67,6 +67,23 @@ pub enum Told {
     Server,
 }
 
+/// What a proxy has received in one direction, over all its connections.
+#[derive(Clone, Copy, Debug)]
+pub struct Traffic {
+    /// The number of reads. A message that is sent after the response to the previous one is at least one chunk.
+    pub chunks: u64,
+    /// Their total size.
+    pub bytes: u64,
+}
+
+#[derive(Debug, Default)]
+struct Counters {
+    disturbed: AtomicU64,
+    /// The next two are indexed by [`Direction`].
+    chunks: [AtomicU64; 2],
+    bytes: [AtomicU64; 2],
+}
+
 /// A listening port in front of one server.
 ///
 /// ```no_run
@@ -86,7 +103,7 @@ pub enum Told {
 pub struct Proxy {
     port: Port,
     link: watch::Sender<Link>,
-    disturbed: Arc<AtomicU64>,
+    counters: Arc<Counters>,
     commands: mpsc::Sender<Command>,
 }
 
@@ -104,13 +121,13 @@ impl Proxy {
     /// # Errors
     /// When the port is taken.
     pub async fn at(thread: &ProxyThread, port: Port, upstream: &str) -> Result<Self> {
-        let (link, disturbed) = (watch::Sender::new(Link::default()), Arc::default());
+        let (link, counters) = (watch::Sender::new(Link::default()), Arc::default());
         let (commands, inbox) = mpsc::channel(1);
         let address = port.address();
         let listener = thread.spawn(bind(address)).await?;
         let listener = listener.with_context(|| format!("cannot listen on {address}"))?;
-        thread.spawn(serve(listener, upstream.to_owned(), link.clone(), Arc::clone(&disturbed), inbox));
-        Ok(Self { port, link, disturbed, commands })
+        thread.spawn(serve(listener, upstream.to_owned(), link.clone(), Arc::clone(&counters), inbox));
+        Ok(Self { port, link, counters, commands })
     }
 
     /// Where the client under test connects to.
@@ -171,7 +188,13 @@ impl Proxy {
 
     /// The number of chunks and connections affected by a fault so far.
     pub fn disturbed(&self) -> u64 {
-        self.disturbed.load(Ordering::Relaxed)
+        self.counters.disturbed.load(Ordering::Relaxed)
+    }
+
+    /// The traffic so far.
+    pub fn traffic(&self, direction: Direction) -> Traffic {
+        let read = |counts: &[AtomicU64; 2]| counts[direction as usize].load(Ordering::Relaxed);
+        Traffic { chunks: read(&self.counters.chunks), bytes: read(&self.counters.bytes) }
     }
 
     /// Resets every connection and refuses new ones from now on.
@@ -303,7 +326,7 @@ struct Connection {
     /// The counts of cuts and of `forget` when it was accepted.
     cuts: u64,
     forgotten: u64,
-    disturbed: Arc<AtomicU64>,
+    counters: Arc<Counters>,
 }
 
 impl Connection {
@@ -341,7 +364,7 @@ impl Connection {
         let link = self.link.borrow();
         let Flow { delay, jitter, rate, .. } = link.flows[direction as usize];
         if !self.carries(&link, direction) || !delay.is_zero() || !jitter.is_zero() || rate.is_some() {
-            self.disturbed.fetch_add(1, Ordering::Relaxed);
+            self.counters.disturbed.fetch_add(1, Ordering::Relaxed);
         }
         let jitter = if jitter.is_zero() { jitter } else { rand::random_range(Duration::ZERO..=jitter) };
         Instant::now() + delay + jitter
@@ -360,7 +383,7 @@ impl Connection {
             biased;
             _ = &mut over => Err(io::ErrorKind::ConnectionReset.into()),
             link = self.clone().until(Self::is_forgotten) => {
-                self.disturbed.fetch_add(1, Ordering::Relaxed);
+                self.counters.disturbed.fetch_add(1, Ordering::Relaxed);
                 reset(&client);
                 reset(&server);
                 // Drop, and so reset, the socket of the notified end. The other end's socket stays open and unread.
@@ -414,6 +437,8 @@ impl Connection {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => continue,
                 outcome => outcome?,
             };
+            self.counters.chunks[way as usize].fetch_add(1, Ordering::Relaxed);
+            self.counters.bytes[way as usize].fetch_add(count as u64, Ordering::Relaxed);
             let sent = chunks.send((self.due(way), buffer[..count].to_vec())).await;
             if count == 0 || sent.is_err() {
                 return Ok(());
@@ -487,7 +512,7 @@ async fn serve(
     listener: TcpListener,
     mut upstream: String,
     link: watch::Sender<Link>,
-    disturbed: Arc<AtomicU64>,
+    counters: Arc<Counters>,
     mut commands: mpsc::Receiver<Command>,
 ) {
     let mut listener = Some(listener);
@@ -517,7 +542,7 @@ async fn serve(
             Some(client) = accept(listener.as_ref()) => {
                 // The counts are read here, not when the task first runs: a cut may come in between.
                 let Link { cuts, forgotten, .. } = *link.borrow();
-                let connection = Connection { link: link.subscribe(), cuts, forgotten, disturbed: disturbed.clone() };
+                let connection = Connection { link: link.subscribe(), cuts, forgotten, counters: counters.clone() };
                 connections.spawn(connection.run(client, upstream.clone()));
             }
             Some(_) = connections.join_next() => {}

@@ -3,11 +3,14 @@
 #![forbid(unsafe_code)]
 #![cfg(all(feature = "etcd", feature = "zk", feature = "raft", feature = "postgres"))]
 
+mod batches;
+mod batching_servers;
 mod boot_clock;
 #[cfg(all(feature = "kubernetes", feature = "redis", feature = "s3"))]
 mod defaults;
 mod etcd;
 mod eviction;
+mod growth;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
 #[cfg(feature = "s3")]
