@@ -11,6 +11,8 @@ use std::{cell::OnceCell, env, process, rc::Rc, sync::LazyLock, time::Duration};
 use anyhow::{Result, anyhow};
 use clap::ValueEnum;
 use criterion::Criterion;
+use election::Coordinator;
+use futures::future::try_join_all;
 use testkit::Backend;
 use tokio::runtime::Runtime;
 
@@ -48,6 +50,8 @@ pub enum Scenario {
     Elect,
     /// On etcd, ZooKeeper and Raft, all client links and all links between servers have a round trip of 10 ms.
     Latency,
+    /// Clients of etcd, ZooKeeper, Raft and PostgreSQL use features at a large size.
+    Scale,
 }
 
 impl Scenario {
@@ -72,6 +76,9 @@ impl Scenario {
             if !is_main && matches!(self, Self::Cost | Self::Fastest | Self::ServerCrash | Self::Latency) {
                 continue;
             }
+            if !is_main && setting.backend != Backend::Postgres && self == Self::Scale {
+                continue;
+            }
             setting.election_timeout =
                 (self == Self::Fastest && setting.backend == Backend::Raft).then_some(Duration::from_secs(1));
             setting.fixed_ttl = match self {
@@ -92,7 +99,7 @@ impl Scenario {
                 kinds.extend(Library::on(setting.backend).iter().copied().map(Kind::Library));
             }
             subjects.extend(kinds.into_iter().map(|kind| Subject::new(kind, dedicated.clone())));
-            if setting.is_embedded() && !matches!(self, Self::Cost | Self::Elect) {
+            if setting.is_embedded() && !matches!(self, Self::Cost | Self::Elect | Self::Scale) {
                 subjects.push(Subject::new(Kind::Ours, servers(Source::Local(setting))));
             }
         }
@@ -198,7 +205,11 @@ impl Subject {
 async fn warm_up(environment: &Environment) -> Result<()> {
     let mut raw = environment.raw().await?;
     raw.rounds(64, 100).await?;
-    campaign_and_resign(&environment.local().await?, 64, 100).await?;
+    // Separate sessions send single requests, and one session sends batches.
+    let sessions = try_join_all((0..32).map(|_| environment.remote())).await?;
+    campaign_and_resign(&sessions, if environment.setting().delayed { 200 } else { 600 }).await?;
+    try_join_all(sessions.iter().map(Coordinator::close)).await?;
+    campaign_and_resign(&vec![environment.local().await?; 64], 100).await?;
     raw.pushes(if environment.setting().delayed { 100 } else { 1500 }, Duration::ZERO).await.map(drop)
 }
 

@@ -15,6 +15,7 @@ pub mod footprint;
 pub mod handover;
 pub mod idle;
 pub mod other_libraries;
+pub mod scale;
 #[cfg(feature = "footprint")]
 pub mod soak;
 pub mod throughput;

@@ -39,19 +39,18 @@ impl Rounds {
     /// If a campaign or a resignation fails.
     pub async fn run(&mut self, candidates: usize, iters: u64) -> Result<Duration> {
         match &mut self.0 {
-            Client::Ours(coordinator) => campaign_and_resign(coordinator, candidates, iters).await,
+            Client::Ours(coordinator) => {
+                campaign_and_resign(&vec![coordinator.clone(); candidates], iters).await
+            }
             Client::Baseline(raw) => raw.rounds(candidates, iters).await,
             Client::Library(workload) => workload.rounds(candidates, iters).await,
         }
     }
 }
 
-pub(crate) async fn campaign_and_resign(
-    coordinator: &Coordinator,
-    candidates: usize,
-    iters: u64,
-) -> Result<Duration> {
-    time_tasks((0..candidates).map(|i| {
+/// Runs one candidate on each coordinator, which may be clones.
+pub(crate) async fn campaign_and_resign(coordinators: &[Coordinator], iters: u64) -> Result<Duration> {
+    time_tasks(coordinators.iter().enumerate().map(|(i, coordinator)| {
         let elector = coordinator.elector(&format!("{PREFIX}.throughput-{i}"));
         async move {
             let (elector, candidate) = (elector?, Candidate::new("bench")?);

@@ -86,6 +86,8 @@ enum Scenario {
     Elect,
     /// Failover, handover and throughput with a round trip of 10 ms (etcd, zk and raft)
     Latency,
+    /// Shards, transfers, listings and observers at a large size (etcd, zk, raft and postgres)
+    Scale,
 }
 
 impl CompareArguments {

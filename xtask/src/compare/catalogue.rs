@@ -30,7 +30,7 @@ const fn row(id: &'static str, unit: Unit, title: &'static str, definition: &'st
 
 /// The rows under their headings. The README shows the first section.
 #[rustfmt::skip]
-pub(super) const SECTIONS: [(&str, &[Row]); 4] = [
+pub(super) const SECTIONS: [(&str, &[Row]); 5] = [
     ("Speed", &[
         row("failover", Unit::Time, "Failover",
             "time from `kill -9` of the leader's process until another process leads"),
@@ -62,6 +62,18 @@ pub(super) const SECTIONS: [(&str, &[Row]); 4] = [
             "share of one core that an idle process uses to keep leading 1,000"),
         row("failover-1000", Unit::Time, "Failover of 1,000 elections",
             "time from `kill -9` of their leader until all 1,000 have a new leader"),
+    ]),
+    ("Large sizes", &[
+        row("scale/shards-start", Unit::Time, "Start of 4,096 shards",
+            "time until four new members run all shards of a new group, including a wait of 100 ms for each other"),
+        row("scale/shards-leave", Unit::Time, "A member with 1,024 shards leaves",
+            "time from its shutdown until the other three members run all shards"),
+        row("scale/transfer", Unit::Time, "Transfer past 98 candidates",
+            "time of a transfer to the last of 100 candidates"),
+        row("scale/status", Unit::Time, "Status of 2,500 elections",
+            "time of the reads of `elect status`, which on PostgreSQL waits for the leader's next renewal"),
+        row("scale/observers", Unit::Time, "1,000 observers of a queue",
+            "time from a change of the leader's value until 1,000 streams of `observe_candidates` in one process show it"),
     ]),
     ("Other faults", &[
         row("failover-default-ttl", Unit::Time, "Failover, default TTL",
