@@ -21,7 +21,8 @@ async fn lock_one(postgres: &Postgres) -> Result<Client> {
 #[tokio::test]
 async fn a_locked_election_does_not_hold_back_the_others_of_its_batch() -> Result<()> {
     let postgres = Postgres::start().await?;
-    let coordinator = connect(&postgres.endpoints(), UNPOLLED).await?;
+    // A batch that waited for the lock would not give up during the test.
+    let coordinator = connect(&postgres.endpoints(), &format!("{UNPOLLED}&timeout=3m")).await?;
     lead(&coordinator, "connects").await?.resign().await?;
     let rival = lock_one(&postgres).await?;
     // On the library's own thread, all campaigns begin before any proceeds.

@@ -118,6 +118,17 @@ pub async fn many_elections_are_read_like_single_ones(fixture: &dyn Fixture) {
     let checkpoints = retrying("the checkpoints", || recipe::checkpoints(reader.coordinator(), &names)).await;
     let values = checkpoints.expect("no outage").into_iter().map(|read| read.expect("a checkpoint").value);
     assert_eq!(Vec::from_iter(values), [&[][..], &saved[0], &[], &[], &saved[1], &[], &saved[0]]);
+
+    // This time, no process is left to notice the crash.
+    reader.coordinator().close().await.expect("confirmed");
+    living.crash();
+    let failure = unwatched_expiry(fixture, &names[1]).await;
+    let reader = fixture.process().await;
+    let queues = retrying("the queues", || recipe::live_candidates(reader.coordinator(), &names[1..])).await;
+    assert!(
+        queues.expect("no outage").into_iter().all(|queue| queue.expect("a list").is_empty()),
+        "{failure}"
+    );
 }
 
 /// Dropping the future of a list at any await point affects neither the election nor later lists.

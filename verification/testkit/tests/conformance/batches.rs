@@ -130,6 +130,12 @@ async fn a_batch_without_a_response_leaves_no_record(server: Server) -> Result<(
     give_up.send_replace(true);
     link.cut().await?;
     link.heal().await?;
+    until("the end of the campaigns", READY_WITHIN, || async {
+        let records = try_join_all(elections.iter().map(|election| server.records(election))).await?;
+        assert_safe!(records.iter().all(|records| records.len() <= 1), "a candidate has joined twice");
+        Ok(campaigns.is_finished().then_some(()))
+    })
+    .await?;
     try_join_all(campaigns.await?.into_iter().flatten().map(Leadership::resign)).await?;
     server.until_each_has(&elections, 0).await?;
     // etcd names a session by a lease, which a renewal may replace.
