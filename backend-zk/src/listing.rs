@@ -8,6 +8,7 @@ use election_core::backend::ListedQueue;
 use election_core::{
     CandidateStatus, ElectionName, Error, ErrorKind, FencingToken, Leader, Operation, Result,
 };
+use futures::{StreamExt, TryStreamExt, stream};
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use zookeeper_client as zk;
@@ -23,6 +24,9 @@ use crate::{mailbox, znode_name};
 /// connection if a request exceeds `jute.maxbuffer`, 1 MiB by default. Neither the servers nor this client
 /// limit the size of the response.
 const BATCH: usize = 128;
+
+/// How many such requests one listing has in flight. Thousands of elections must fit into one timeout, even on a slow link.
+const BATCHES_IN_FLIGHT: usize = 8;
 
 /// The data and the stat of a znode.
 type Data = Result<(Vec<u8>, zk::Stat), zk::Error>;
@@ -227,16 +231,18 @@ async fn read_each(
     paths: &[String],
     add: fn(&mut zk::MultiReader<'_>, &str) -> Result<(), zk::Error>,
 ) -> Result<Vec<zk::MultiReadResult>> {
-    let mut reads = Vec::new();
+    let mut requests = Vec::new();
     for batch in paths.chunks(BATCH) {
-        let mut reader = session.client.new_multi_reader();
-        batch.iter().try_for_each(|path| add(&mut reader, path)).map_err(failed)?;
-        let permit = session.permit(&session.observing).await;
-        let read = reader.commit().await;
-        permit.answered();
-        reads.extend(read.map_err(failed)?);
+        requests.push(async move {
+            let mut reader = session.client.new_multi_reader();
+            batch.iter().try_for_each(|path| add(&mut reader, path))?;
+            let permit = session.permit(&session.observing).await;
+            let read = reader.commit().await;
+            permit.answered();
+            read
+        });
     }
-    Ok(reads)
+    stream::iter(requests).buffered(BATCHES_IN_FLIGHT).try_concat().await.map_err(failed)
 }
 
 fn failed(error: zk::Error) -> Error {
