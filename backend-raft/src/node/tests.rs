@@ -206,7 +206,7 @@ async fn a_raft_leader_that_stops_applying_entries_is_replaced() {
     let dir = tempfile::tempdir().unwrap();
     let (nodes, disks) = three_nodes(dir.path()).await;
     let first = serving(&nodes, None).await;
-    disks[first].stalls_reads.store(true, Ordering::SeqCst);
+    let stall = disks[first].stall_reads();
     let raft = &nodes[first].ctx.raft;
     let next = tokio::select! {
         biased;
@@ -214,7 +214,7 @@ async fn a_raft_leader_that_stops_applying_entries_is_replaced() {
         next = async { tokio::join!(raft.write(campaign(1, 0).into()).into_future(), serving(&nodes, Some(first))).1 } => next,
     };
     open(&nodes[next], 2, 60_000).await;
-    disks[first].stalls_reads.store(false, Ordering::SeqCst);
+    drop(stall);
     for node in nodes {
         node.shutdown().await;
     }

@@ -20,7 +20,7 @@ pub(crate) struct Disk {
     /// While this is set, fsyncs of the log block.
     pub(crate) stalls: Arc<AtomicBool>,
     /// While this is set, reads of whole files block.
-    pub(crate) stalls_reads: Arc<AtomicBool>,
+    stalls_reads: Arc<AtomicBool>,
     /// How long each fsync of the log takes at least, in milliseconds.
     pub(crate) sync_millis: Arc<AtomicU64>,
     /// The number of whole-file writes started.
@@ -116,6 +116,20 @@ impl DataFile for FaultyFile {
         block_while(&self.disk.stalls);
         std::thread::sleep(Duration::from_millis(self.disk.sync_millis.load(Ordering::SeqCst)));
         self.file.sync()
+    }
+}
+
+impl Disk {
+    /// Makes reads hang until the result is dropped. A read that still hung after a panic would keep the test from ending.
+    pub(crate) fn stall_reads(&self) -> impl Drop {
+        struct Stall<'a>(&'a AtomicBool);
+        impl Drop for Stall<'_> {
+            fn drop(&mut self) {
+                self.0.store(false, Ordering::SeqCst);
+            }
+        }
+        self.stalls_reads.store(true, Ordering::SeqCst);
+        Stall(&self.stalls_reads)
     }
 }
 
