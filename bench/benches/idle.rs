@@ -4,9 +4,7 @@
 //! and both sizes are observed at the same time, each on its own servers. All four groups read the same
 //! observations, so any selected benchmark of this file starts all the servers.
 
-use std::time::Duration;
-
-use bench::comparison::{self, Scenario, Subject, block_on};
+use bench::comparison::{self, ONCE, Scenario, Subject, block_on};
 use bench::idle::{Costs, Idle, MANY};
 use criterion::measurement::{Measurement, ValueFormatter, WallTime};
 use criterion::{BenchmarkId, Criterion, SamplingMode, Throughput};
@@ -27,10 +25,7 @@ fn main() {
     cpu.final_summary();
 }
 
-/// A target time so short that the warm-up and each sample are exactly one iteration. The warm-up discards the
-/// first observation, which still includes startup work.
-const ONCE: Duration = Duration::from_nanos(1);
-
+/// The warm-up discards the first observation, which still includes startup work.
 fn configured<M: Measurement>(measurement: M) -> Criterion<M> {
     comparison::criterion(10, ONCE, ONCE).with_measurement(measurement).configure_from_args()
 }

@@ -1,8 +1,6 @@
 //! Scale: how long shards, transfers, listings and observers take at a hundred times their usual size.
 
-use std::time::Duration;
-
-use bench::comparison::{self, Scenario, block_on};
+use bench::comparison::{self, ONCE, Scenario, block_on};
 use bench::scale::{Observers, Shards, Status, Transfer};
 use criterion::{BenchmarkId, Criterion, SamplingMode, criterion_group, criterion_main};
 
@@ -17,7 +15,7 @@ fn scale(criterion: &mut Criterion) {
                 group.bench_function(BenchmarkId::new(subject.name(), $name), |bencher| {
                     let servers = subject.warm_servers();
                     let case = case.get_or_insert_with(|| block_on($case::start(servers)));
-                    bencher.iter_custom(|iters| (0..iters).map(|_| block_on(case.run(servers))).sum());
+                    bencher.iter_custom(|iters| (0..iters).map(|_| block_on(case.run())).sum());
                 });
                 if let Some(case) = case {
                     block_on(case.stop());
@@ -46,9 +44,6 @@ fn scale(criterion: &mut Criterion) {
         }
     }
 }
-
-/// A target time so short that the warm-up and each sample are one iteration.
-const ONCE: Duration = Duration::from_nanos(1);
 
 criterion_group! {
     name = benches;

@@ -233,6 +233,9 @@ impl Drop for Servers {
     }
 }
 
+/// A target time so short that the warm-up and each sample are one iteration.
+pub const ONCE: Duration = Duration::from_nanos(1);
+
 /// Returns a criterion with the given sample count and target times.
 pub fn criterion(samples: usize, warm_up: Duration, measurement: Duration) -> Criterion {
     let criterion = Criterion::default().sample_size(samples).warm_up_time(warm_up);

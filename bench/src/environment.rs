@@ -34,6 +34,7 @@ use external::External;
 pub(crate) use external::backend_of;
 use latency::Latency;
 use raft_group::Group;
+#[cfg(feature = "footprint")]
 pub(crate) use setting::is_built;
 pub use setting::{Setting, settings};
 

@@ -47,7 +47,7 @@ impl Transfer {
     }
 
     /// Waits until all candidates are queued, and times a transfer.
-    pub async fn run(&mut self, _: &Environment) -> Result<Duration> {
+    pub async fn run(&mut self) -> Result<Duration> {
         let last = until("all candidates", READY_WITHIN, || async {
             Ok(self.coordinator.candidates(Self::ELECTION).await?.into_iter().nth(self.workers.len() - 1))
         });
@@ -81,7 +81,7 @@ impl Observers {
     }
 
     /// Changes the leader's value, and times how long all streams take to show it.
-    pub async fn run(&mut self, _: &Environment) -> Result<Duration> {
+    pub async fn run(&mut self) -> Result<Duration> {
         let start = clock::now_ns();
         let value = start.to_string();
         self.leader.set_value(value.clone()).await?;
@@ -102,6 +102,7 @@ impl Observers {
 
 /// The reads of `elect status`, over 2,500 elections.
 pub struct Status {
+    url: String,
     coordinator: Coordinator,
     leaders: Vec<Leadership>,
 }
@@ -114,12 +115,12 @@ impl Status {
             coordinator.elector(&format!("{PREFIX}.status-{i}"))?.campaign(Candidate::default()).await
         };
         let leaders = try_join_all((0..scaled(2500)).map(lead)).await?;
-        Ok(Self { coordinator, leaders })
+        Ok(Self { url: environment.url()?, coordinator, leaders })
     }
 
     /// Times a new coordinator that finds the elections, and reads their live candidates and their checkpoints.
-    pub async fn run(&mut self, environment: &Environment) -> Result<Duration> {
-        let (reader, start) = (environment.remote().await?, clock::now_ns());
+    pub async fn run(&mut self) -> Result<Duration> {
+        let (reader, start) = (election::connect(&self.url).await?, clock::now_ns());
         let elections = reader.elections().await?;
         let queues = recipe::live_candidates(&reader, &elections).await?;
         recipe::checkpoints(&reader, &elections).await?;
