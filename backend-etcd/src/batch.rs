@@ -18,7 +18,6 @@ use crate::record::Slot;
 use crate::requests::{self, Created, Deleted, NewRecord};
 use crate::servers::{Servers, Timeouts, header, malformed};
 
-#[derive(Clone)]
 enum Write {
     Create { prefix: Vec<u8>, key: Vec<u8>, value: Bytes, lease: i64 },
     Delete { key: Vec<u8> },
@@ -106,7 +105,7 @@ async fn send_all(
             let revision = header(response.header(), OPERATION)?.revision();
             let responses =
                 response.op_responses().into_iter().filter(|it| !matches!(it, TxnOpResponse::Put(_)));
-            Ok(BatchResponse::Committed(responses.map(|response| Some((revision, response))).collect()))
+            Ok(BatchResponse::Outcomes(responses.map(|response| Some((revision, response))).collect()))
         }
         Err(error) if matches!(error.kind(), ErrorKind::Unavailable | ErrorKind::Timeout) => {
             servers.fail_over(server);

@@ -36,8 +36,7 @@ pub struct Kubernetes {
 impl Kubernetes {
     /// Sends a request when the limiter allows it.
     pub(crate) async fn limited<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        let permit = self.limiter.acquire(self.api.timeout).await?;
-        request.await.inspect(|_| permit.answered())
+        self.limiter.run(self.api.timeout, request).await
     }
 
     /// Like `limited`, but retries transient failures until the timeout.

@@ -84,7 +84,7 @@ async fn send_all(session: &Session, rows: Vec<String>) -> Result<BatchResponse<
         response => {
             let written: Vec<Written> = Row::all(response.inspect_err(|error| session.end_if_lost(error))?)?;
             let results = written.iter().map(|it| it.result.as_deref().map(Row::parse).transpose());
-            results.collect::<Result<_>>().map(BatchResponse::Committed)
+            results.collect::<Result<_>>().map(BatchResponse::Outcomes)
         }
     }
 }

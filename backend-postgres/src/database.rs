@@ -110,8 +110,7 @@ impl Database {
 
     /// Sends a request when the limiter allows it.
     pub(crate) async fn limited<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        let permit = self.limiter.acquire(self.config.session.timeout).await?;
-        request.await.inspect(|_| permit.answered())
+        self.limiter.run(self.config.session.timeout, request).await
     }
 
     /// Runs one statement, and returns its only column. Unlike [`call`](Self::call), this does not verify that the

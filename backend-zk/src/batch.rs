@@ -117,11 +117,11 @@ async fn send_all(session: &Session, writes: Vec<Write>) -> Result<BatchResponse
         Ok(results) => {
             let mut results = results.into_iter();
             let own = |write: &Write| results.by_ref().take(if write.is_create() { 2 } else { 1 }).collect();
-            Ok(BatchResponse::Committed(writes.iter().map(own).map(Outcome::Applied).map(Some).collect()))
+            Ok(BatchResponse::Outcomes(writes.iter().map(own).map(Outcome::Applied).map(Some).collect()))
         }
         Err(zk::MultiWriteError::OperationFailed { source, .. }) => {
             Ok(if source == zk::Error::NoNode && create_elections(session, &writes).await == Ok(true) {
-                BatchResponse::Committed(writes.iter().map(|_| Some(Outcome::Again)).collect())
+                BatchResponse::Outcomes(writes.iter().map(|_| Some(Outcome::Again)).collect())
             } else {
                 BatchResponse::Refused
             })

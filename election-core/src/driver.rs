@@ -64,7 +64,7 @@ pub(crate) trait Driver: Any + Send + Sync {
     ) -> BoxStream<'static, Result<Vec<CandidateStatus>>>;
     async fn candidates(self: Arc<Self>, election: ElectionName) -> Result<Vec<CandidateStatus>>;
     async fn live_candidates(self: Arc<Self>, election: ElectionName) -> Result<Vec<CandidateStatus>>;
-    async fn read_queues(
+    async fn live_queues(
         self: Arc<Self>,
         elections: Arc<[ElectionName]>,
     ) -> Result<Vec<Result<Vec<CandidateStatus>>>>;
@@ -182,7 +182,7 @@ impl<B: Backend> Driver for Shared<B> {
         }
     }
 
-    async fn read_queues(
+    async fn live_queues(
         self: Arc<Self>,
         elections: Arc<[ElectionName]>,
     ) -> Result<Vec<Result<Vec<CandidateStatus>>>> {

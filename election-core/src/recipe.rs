@@ -80,7 +80,7 @@ pub async fn live_candidates(
     coordinator: &Coordinator,
     elections: &[ElectionName],
 ) -> Result<Vec<Result<Vec<CandidateStatus>>>> {
-    coordinator.driver.clone().read_queues(elections.into()).await
+    coordinator.driver.clone().live_queues(elections.into()).await
 }
 
 /// Returns the result of [`Coordinator::checkpoint`] for each election, in few requests.

@@ -25,8 +25,8 @@ const MAX_IN_FLIGHT_PER_WAITING: usize = 4;
 
 /// Combines concurrent writes of type `W` into batches. `T` is a write's share of the response.
 ///
-/// There is no timer and no task. The caller whose write has waited longest sends the batch, and a write without company
-/// is sent by its caller as an ordinary request.
+/// There is no timer and no task. The caller whose write has waited longest sends the batch, and a lone write is sent
+/// by its caller as an ordinary request.
 ///
 /// **A batch has at most one write for each election.** On etcd and ZooKeeper, two joins in one transaction would get the
 /// same fencing token.
@@ -53,8 +53,8 @@ struct Waiting<W, T> {
 /// The service's response to a batch.
 #[derive(Debug)]
 pub enum BatchResponse<T> {
-    /// The batch was committed. Has an entry for each write, in order, which is `None` if that write was skipped.
-    Committed(Vec<Option<T>>),
+    /// The outcome of each write, in order. `None` means that the write had no effect, and must be sent alone.
+    Outcomes(Vec<Option<T>>),
     /// The batch had no effect, and never will.
     Refused,
     /// Like `Refused`, because of its size. Later batches are half as large.
@@ -64,7 +64,7 @@ pub enum BatchResponse<T> {
 /// What has become of a write that was passed to [`Batcher::send`].
 #[derive(Debug)]
 pub enum Batched<'a, W, T> {
-    /// The write had no company, or its batch had no effect on it. Send it alone, and keep the guard until the response.
+    /// No other write was waiting, or its batch had no effect on it. Send it alone, and keep the guard until the response.
     Alone(InFlight<'a, W, T>),
     /// The write was part of a batch. After an error, it may have taken effect, or may yet.
     Sent(Result<T>),
@@ -151,7 +151,7 @@ impl<W, T> Batcher<W, T> {
     ) {
         let (writes, callers): (Vec<_>, Vec<_>) = batch.into_iter().map(|it| (it.write, it.outcome)).unzip();
         let outcomes: Vec<_> = match send_all(writes).await {
-            Ok(BatchResponse::Committed(outcomes)) => outcomes.into_iter().map(|it| it.map(Ok)).collect(),
+            Ok(BatchResponse::Outcomes(outcomes)) => outcomes.into_iter().map(|it| it.map(Ok)).collect(),
             Ok(BatchResponse::Refused) => callers.iter().map(|_| None).collect(),
             Ok(BatchResponse::TooLarge) => {
                 let max_writes = &mut self.0.lock().max_writes;

@@ -42,6 +42,18 @@ impl RequestLimiter {
         self.acquire_many(1, timeout).await
     }
 
+    /// Runs a request with a permit.
+    ///
+    /// # Errors
+    /// The error of [`acquire`](Self::acquire), or of the request.
+    ///
+    /// # Cancel safety
+    /// As the request.
+    pub async fn run<T>(&self, timeout: Duration, request: impl Future<Output = Result<T>>) -> Result<T> {
+        let permit = self.acquire(timeout).await?;
+        request.await.inspect(|_| permit.answered())
+    }
+
     /// Like [`acquire`](Self::acquire), for a large request that counts as `weight` requests. The weight is capped at
     /// the limit.
     ///

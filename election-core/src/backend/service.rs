@@ -94,6 +94,9 @@ pub trait Backend: SessionService + Sized {
     /// Reads the queues of many elections as [`list`](Self::list) does, but in few requests. The coordinator lists each
     /// election that is left out, so leave out any that is difficult or unreadable. The default leaves out all.
     ///
+    /// If a listed leader may be dead, either name [its session](ListedQueue::leader_session), or wait as
+    /// [`confirm_leader`](Self::confirm_leader) does.
+    ///
     /// # Errors
     /// As [`list`](Self::list).
     fn read_queues(

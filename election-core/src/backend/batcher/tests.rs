@@ -17,7 +17,7 @@ struct Client {
 }
 
 fn commit(writes: &[usize]) -> Result<BatchResponse<usize>> {
-    Ok(BatchResponse::Committed(writes.iter().copied().map(Some).collect()))
+    Ok(BatchResponse::Outcomes(writes.iter().copied().map(Some).collect()))
 }
 
 impl Client {
@@ -72,8 +72,7 @@ async fn a_batch_has_one_write_for_each_election() {
 async fn refused_and_skipped_writes_are_sent_alone() {
     let requests = Client::new(|_| Ok(BatchResponse::Refused)).write_all(0..3, 1).await;
     assert_eq!(requests, [&[0][..], &[1, 2], &[1], &[2]]);
-    let requests =
-        Client::new(|_| Ok(BatchResponse::Committed(vec![None, Some(2)]))).write_all(0..3, 1).await;
+    let requests = Client::new(|_| Ok(BatchResponse::Outcomes(vec![None, Some(2)]))).write_all(0..3, 1).await;
     assert_eq!(requests, [&[0][..], &[1, 2], &[1]]);
 }
 

@@ -28,7 +28,7 @@ async fn each_record_of_a_batch_is_renewed_watched_and_addressed(server: Server)
     let elections = names("e", 24);
     let sent = link.traffic(Direction::ToServer).chunks;
     let mut leaders = lead_all(&own, &elections).await?;
-    // PostgreSQL's tokens differ even in a batch, and its requests are too large to share a chunk.
+    // PostgreSQL's tokens differ even in a batch, so count its requests instead.
     let tokens = BTreeSet::from_iter(leaders.iter().map(|leader| leader.token())).len();
     let chunks = link.traffic(Direction::ToServer).chunks - sent;
     ensure!(
@@ -97,6 +97,11 @@ async fn a_missing_record_does_not_fail_the_other_resignations(server: Server) -
     link.sever_one_way(Direction::ToClient);
     server.0.delete(&elections[4], &server.records(&elections[4]).await?[0]).await?;
     let resigned = together(leaders.into_iter().map(Leadership::resign));
+    let has_begun = || async {
+        let records = try_join_all(elections.iter().map(|election| server.records(election))).await?;
+        Ok((records.concat().len() < elections.len() - 1).then_some(()))
+    };
+    until("TIMING: the first resignation", TTL / 4, has_begun).await?;
     link.heal().await?;
     let mut outcomes = resigned.await?;
     drop(outcomes.remove(4));

@@ -10,7 +10,6 @@ mod boot_clock;
 mod defaults;
 mod etcd;
 mod eviction;
-mod growth;
 #[cfg(feature = "kubernetes")]
 mod kubernetes;
 #[cfg(feature = "s3")]
@@ -21,6 +20,7 @@ mod postgres;
 mod raft;
 #[cfg(feature = "redis")]
 mod redis;
+mod request_counts;
 #[cfg(feature = "redis")]
 mod valkey;
 mod zk;
