@@ -249,10 +249,23 @@ pub(crate) async fn get_each<'a, T>(
     not_before: i64,
 ) -> Result<Vec<(&'a T, GetResponse)>> {
     let mut reads = Vec::new();
-    for chunk in items.chunks(servers.batch.load(Relaxed)) {
+    let mut rest = items;
+    while !rest.is_empty() {
+        let (chunk, later) = rest.split_at(servers.batch.load(Relaxed).min(rest.len()));
         let gets: Vec<_> = chunk.iter().map(|item| TxnOp::get(key(item), Some(options.clone()))).collect();
         let read = txn(servers, Operation::Observe, timeouts, Txn::new().and_then(gets));
-        let response = match servers.limited_read(timeouts, read).await {
+        let response = servers.limited_read(timeouts, read).await;
+        // As when the servers run with a lower `--max-txn-ops`.
+        if chunk.len() > 1
+            && response.as_ref().is_err_and(|error| {
+                error.kind() == ErrorKind::InvalidConfig && error::is_request_error(error)
+            })
+        {
+            servers.batch.fetch_min(chunk.len() / 2, Relaxed);
+            continue;
+        }
+        rest = later;
+        let response = match response {
             Err(error) if error::is_request_error(&error) => continue,
             response => response?,
         };

@@ -338,7 +338,7 @@ impl Election {
 
     /// Returns how long to wait for a holder to expire: its TTL, plus an allowance in case its clock runs slower
     /// than ours.
-    fn expiry_wait(&self, lease: &ElectionLease) -> Duration {
+    pub(crate) fn expiry_wait(&self, lease: &ElectionLease) -> Duration {
         backend::pad_for_drift(lease.ttl().unwrap_or(self.timing.ttl), self.timing.drift)
     }
 }

@@ -2,6 +2,7 @@
 
 use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
+use std::time::Duration;
 
 use bytes::Bytes;
 use election_core::backend::{LeaderFeed, ListedQueue};
@@ -16,6 +17,9 @@ use crate::election::{Election, View};
 use crate::lease::{ElectionLease, Holder, Record};
 use crate::shared::Kubernetes;
 use crate::{session_leases, waiters};
+
+/// How often a read of many elections lists the Leases while it waits for renewals.
+const READS_PER_TTL: u32 = 8;
 
 /// Returns the holder as a leader. Returns `None` if the holder has expired, or if it has only been named as
 /// the successor and has no token yet.
@@ -63,30 +67,35 @@ pub(crate) async fn list(backend: &Kubernetes, name: &ElectionName) -> Result<Ve
 /// Like [`list`], for many elections. Leaves out those that would need further requests.
 ///
 /// Each Lease is renewed by itself, so one leader says nothing about the others of its session. This therefore reads all
-/// Leases until each leader has been seen alive, or has expired.
+/// Leases until each leader has been seen alive, or has expired. It gives up after about two TTLs.
 pub(crate) async fn queues(
     backend: &Kubernetes,
     names: &[ElectionName],
 ) -> Result<HashMap<ElectionName, ListedQueue>> {
-    loop {
+    let mut queues = HashMap::new();
+    let mut unconfirmed = Vec::from_iter(names);
+    for _ in 0..READS_PER_TTL * 2 {
         let sent = RawInstant::now();
         let _all = backend.retried(|| backend.elections.read_all()).await?;
-        let elections = names.iter().map(|name| (name, backend.elections.peek(name)));
-        let views: Vec<_> = elections.map(|(name, election)| (name, election.view(), election)).collect();
-        let now = RawInstant::now();
-        if views.iter().any(|(_, view, _)| now >= view.confirmed_until && leader(view, sent).is_some()) {
-            sleep(backend.timing.ttl / 8).await;
-            continue;
-        }
-        let mut queues = HashMap::new();
-        for (name, view, election) in views {
-            if !is_unattended(&view, sent) && view.lease.records().all(|record| record.value.is_some()) {
+        let mut shortest_ttl = Duration::MAX;
+        for name in std::mem::take(&mut unconfirmed) {
+            let election = backend.elections.peek(name);
+            let view = election.view();
+            if RawInstant::now() >= view.confirmed_until && leader(&view, sent).is_some() {
+                shortest_ttl = shortest_ttl.min(election.expiry_wait(&view.lease));
+                unconfirmed.push(name);
+            } else if !is_unattended(&view, sent) && view.lease.records().all(|record| record.value.is_some())
+            {
                 let candidates = candidates(backend, &election, &view, sent).await?;
                 queues.insert(name.clone(), ListedQueue { candidates, leader_session: None });
             }
         }
-        return Ok(queues);
+        if unconfirmed.is_empty() {
+            break;
+        }
+        sleep(shortest_ttl.min(backend.timing.ttl) / READS_PER_TTL).await;
     }
+    Ok(queues)
 }
 
 /// Returns the candidates in a view, which has been brought up to date by a read that was `sent` at this time.

@@ -62,7 +62,11 @@ async fn send_alone(
     function: &str,
     arguments: &str,
 ) -> Result<Vec<Row>> {
-    session.database.limited(session.call(operation, function, arguments)).await
+    limited(session, session.call(operation, function, arguments)).await
+}
+
+async fn limited(session: &Session, request: impl Future<Output = Result<Vec<Row>>>) -> Result<Vec<Row>> {
+    session.database.batch_limiter.run(session.database.config.session.timeout, request).await
 }
 
 async fn send_all(session: &Session, rows: Vec<String>) -> Result<BatchResponse<Vec<Row>>> {
@@ -78,7 +82,7 @@ async fn send_all(session: &Session, rows: Vec<String>) -> Result<BatchResponse<
              THEN ROW({schema}.withdraw({id}, {epoch}, w.serial, false))::text END \
          FROM (VALUES {rows}) w (serial, election, id, value, attributes)"
     );
-    match database.limited(database.query(Operation::Campaign, None, &query)).await {
+    match limited(session, database.query(Operation::Campaign, None, &query)).await {
         // Even an error about the session may have been undone: a join can end the epoch for the writes that follow it.
         Err(error) if was_rolled_back(&error) => Ok(BatchResponse::Refused),
         response => {

@@ -25,6 +25,9 @@ pub(crate) struct Database {
     pub(crate) notifications: broadcast::Sender<String>,
     /// Limits the requests in flight. They run sequentially on one connection, so each request delays the next poll.
     pub(crate) limiter: RequestLimiter,
+    /// The same for the requests that join or withdraw. They already hold a permit of their session's batches, and so must
+    /// not wait behind thousands of other requests.
+    pub(crate) batch_limiter: RequestLimiter,
     /// The schema name, quoted as an SQL identifier.
     pub(crate) schema: String,
     transport: Transport,
@@ -72,8 +75,16 @@ impl Database {
             #[cfg(not(feature = "url"))]
             None => return Err(invalid("no client is configured: pass one to `Config::with_client`")),
         };
-        let limiter = RequestLimiter::new(in_flight);
-        Ok(Self { schema, config, notifications, limiter, transport, tags: RandomState::new() })
+        let [limiter, batch_limiter] = [in_flight; 2].map(RequestLimiter::new);
+        Ok(Self {
+            schema,
+            config,
+            notifications,
+            limiter,
+            batch_limiter,
+            transport,
+            tags: RandomState::new(),
+        })
     }
 
     /// Runs `call`, such as `renew(7, 1)` or `sessions WHERE id = 7`, in a transaction of its own, and returns after the
@@ -106,11 +117,6 @@ impl Database {
             self.run(operation, &format!("CALL {schema}.request('{tag}', {arguments}, NULL)")).await?;
         let rows = response.first().and_then(|text| text.strip_prefix(&tag));
         Row::parse(rows.ok_or_else(|| foreign_response(operation))?)
-    }
-
-    /// Sends a request when the limiter allows it.
-    pub(crate) async fn limited<T>(&self, request: impl Future<Output = Result<T>>) -> Result<T> {
-        self.limiter.run(self.config.session.timeout, request).await
     }
 
     /// Runs one statement, and returns its only column. Unlike [`call`](Self::call), this does not verify that the

@@ -70,7 +70,11 @@ impl Session {
     /// primary elects no leader until all sessions of the former primary have expired. The response is
     /// therefore current if the session is still valid after the response has arrived.
     pub(crate) async fn read(&self, operation: Operation, query: &str) -> Result<Vec<Row>> {
-        let rows = self.state.campaign(self.database.limited(self.query(operation, None, query))).await?;
+        let Database { limiter, config, .. } = &*self.database;
+        let rows = self
+            .state
+            .campaign(limiter.run(config.session.timeout, self.query(operation, None, query)))
+            .await?;
         self.state.valid().map(|_| rows).map_err(|loss| loss.during(operation))
     }
 

@@ -25,6 +25,9 @@ use crate::session::{self, Session, request_retry};
 use crate::shared::Zk;
 use crate::{eviction, listing, mailbox, observe, renewal};
 
+/// How many elections' queues are read within one timeout, which then has to cover only a few round trips.
+const ELECTIONS_PER_TIMEOUT: usize = 1024;
+
 impl BackendConfig for Config {
     type Backend = Zk;
 }
@@ -93,10 +96,14 @@ impl Backend for Zk {
         sessions: &Sessions<Self>,
         elections: &[ElectionName],
     ) -> Result<HashMap<ElectionName, ListedQueue>> {
-        self.request(sessions, Operation::Observe, |session| async move {
-            listing::queues(&session, &self.config.root, elections).await
-        })
-        .await
+        let mut queues = HashMap::new();
+        for some in elections.chunks(ELECTIONS_PER_TIMEOUT) {
+            let read = |session: Arc<Session>| async move {
+                listing::queues(&session, &self.config.root, some).await
+            };
+            queues.extend(self.request(sessions, Operation::Observe, read).await?);
+        }
+        Ok(queues)
     }
 
     async fn confirm_leader(&self, sessions: &Sessions<Self>, election: &ElectionName) -> Result<bool> {

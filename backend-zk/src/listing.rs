@@ -8,7 +8,7 @@ use election_core::backend::ListedQueue;
 use election_core::{
     CandidateStatus, ElectionName, Error, ErrorKind, FencingToken, Leader, Operation, Result,
 };
-use futures::{StreamExt, TryStreamExt, stream};
+use futures::future::try_join_all;
 use tokio::sync::Notify;
 use tokio::time::timeout;
 use zookeeper_client as zk;
@@ -27,6 +27,9 @@ const BATCH: usize = 128;
 
 /// How many such requests one listing has in flight. Thousands of elections must fit into one timeout, even on a slow link.
 const BATCHES_IN_FLIGHT: usize = 8;
+
+/// After a larger response, a listing sends one request at a time, because renewals wait behind the responses.
+const SMALL_RESPONSE_BYTES: usize = 128 * 1024;
 
 /// The data and the stat of a znode.
 type Data = Result<(Vec<u8>, zk::Stat), zk::Error>;
@@ -231,18 +234,32 @@ async fn read_each(
     paths: &[String],
     add: fn(&mut zk::MultiReader<'_>, &str) -> Result<(), zk::Error>,
 ) -> Result<Vec<zk::MultiReadResult>> {
-    let mut requests = Vec::new();
-    for batch in paths.chunks(BATCH) {
-        requests.push(async move {
-            let mut reader = session.client.new_multi_reader();
-            batch.iter().try_for_each(|path| add(&mut reader, path))?;
-            let permit = session.permit(&session.observing).await;
-            let read = reader.commit().await;
-            permit.answered();
-            read
-        });
+    let request = async |batch: &[String]| {
+        let mut reader = session.client.new_multi_reader();
+        batch.iter().try_for_each(|path| add(&mut reader, path))?;
+        let permit = session.permit(&session.observing).await;
+        let read = reader.commit().await;
+        permit.answered();
+        read
+    };
+    let (mut batches, mut reads, mut at_a_time) = (paths.chunks(BATCH), Vec::new(), 1);
+    while batches.len() > 0 {
+        let requests: Vec<_> = batches.by_ref().take(at_a_time).map(request).collect();
+        let responses = try_join_all(requests).await.map_err(failed)?;
+        let is_small =
+            responses.iter().all(|reads| reads.iter().map(size).sum::<usize>() < SMALL_RESPONSE_BYTES);
+        at_a_time = if is_small { BATCHES_IN_FLIGHT } else { 1 };
+        reads.extend(responses.into_iter().flatten());
     }
-    stream::iter(requests).buffered(BATCHES_IN_FLIGHT).try_concat().await.map_err(failed)
+    Ok(reads)
+}
+
+fn size(read: &zk::MultiReadResult) -> usize {
+    match read {
+        zk::MultiReadResult::Data { data, .. } => data.len(),
+        zk::MultiReadResult::Children { children } => children.iter().map(String::len).sum(),
+        _ => 0,
+    }
 }
 
 fn failed(error: zk::Error) -> Error {

@@ -1,10 +1,12 @@
 //! Listing the leaders of many elections, and watching an election's queue.
 
 use anyhow::{Context, Result};
+use election_core::{ElectionName, recipe};
 use futures::StreamExt;
 use futures::future::try_join_all;
+use testkit::etcd::EtcdOptions;
 
-use crate::support::{LONG_TIMEOUTS, connect, renewed, single, started, win, within};
+use crate::support::{LONG_TIMEOUTS, connect, renewed, single, start_with, started, win, within};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_leaders_of_many_elections_are_one_request_unless_their_values_are_large() -> Result<()> {
@@ -85,5 +87,22 @@ async fn an_unreadable_record_harms_no_other_election() -> Result<()> {
     let leadership = win(&coordinator, "ours", "w-1").await?;
     while within(ours.next()).await?.context("no list")??.is_empty() {}
     assert!(coordinator.elections().await?.contains(leadership.election()));
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn batches_and_reads_of_many_elections_adapt_to_a_low_max_txn_ops() -> Result<()> {
+    let etcd = start_with(EtcdOptions::new().flag("--max-txn-ops=16")).await?;
+    let (leading, reader) = (connect(&etcd, LONG_TIMEOUTS).await?, connect(&etcd, LONG_TIMEOUTS).await?);
+    let names = (0..160).map(|i| ElectionName::new(format!("e-{i}"))).collect::<Result<Vec<_>, _>>()?;
+    let leaders = try_join_all(names.iter().map(|name| win(&leading, name.as_str(), "w-1"))).await?;
+    reader.leaders("").await?;
+    let requests = async || anyhow::Ok(started(&etcd, "Txn").await? + started(&etcd, "Range").await?);
+    let before = requests().await?;
+    for (queue, leader) in recipe::live_candidates(&reader, &names).await?.into_iter().zip(&leaders) {
+        assert_eq!(queue?[0].token, Some(leader.token()));
+    }
+    let requests = requests().await? - before;
+    assert!(requests < 40.0, "{requests}");
     Ok(())
 }

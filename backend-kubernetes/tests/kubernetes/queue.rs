@@ -3,7 +3,7 @@
 use std::time::Duration;
 
 use anyhow::{Context, Result, ensure};
-use election_core::{CandidateStatus, Coordinator, ElectionName, Leadership};
+use election_core::{CandidateStatus, Coordinator, ElectionName, Leadership, recipe};
 use futures::StreamExt;
 use futures::stream::BoxStream;
 use kube::ResourceExt;
@@ -184,5 +184,17 @@ async fn the_lock_of_a_transfer_goes_with_its_session() -> Result<()> {
     closed?;
     let left = leases(&admin)?.list(&ListParams::default().labels("!election/session")).await?.items;
     ensure!(left.len() == 1, "LEFT BEHIND: {left:?}");
+    Ok(())
+}
+
+#[tokio::test]
+async fn a_read_of_many_elections_confirms_a_leader_with_a_much_shorter_ttl() -> Result<()> {
+    let access = namespace().await?;
+    let leader = lead(&connect(&access, "").await?).await?;
+    let (reader, names) = (connect(&access, LONG).await?, [ELECTION.parse()?, "unused".parse()?]);
+    let queues = timeout(HANG, recipe::live_candidates(&reader, &names)).await??;
+    leader.check().context("TIMING")?;
+    let tokens: Vec<_> = queues.into_iter().flatten().flatten().map(|candidate| candidate.token).collect();
+    ensure!(tokens == [Some(leader.token())], "{tokens:?}");
     Ok(())
 }

@@ -4,9 +4,11 @@ use std::collections::VecDeque;
 use std::fmt;
 use std::hash::{BuildHasher, BuildHasherDefault, DefaultHasher, Hash};
 use std::sync::Arc;
+use std::time::Duration;
 
 use tokio::sync::{Notify, oneshot};
 use tokio::task::yield_now;
+use tokio::time::Instant;
 
 use crate::error::{Error, ErrorKind, Operation, Result};
 use crate::util::mutex::Mutex;
@@ -16,6 +18,10 @@ const MAX_WRITES: usize = 64;
 
 /// Far below what the servers accept in one request, and small enough not to delay a renewal that follows.
 const MAX_BYTES: usize = 256 * 1024;
+
+/// How long batches stay smaller after one has failed. A server's limit on the size or the time of a request may have been
+/// the cause, but so may an outage.
+const SMALLER_FOR: Duration = Duration::from_secs(60);
 
 /// A batch leaves as soon as the writes in flight are at most this many times the waiting ones.
 ///
@@ -35,7 +41,8 @@ pub struct Batcher<W, T>(Mutex<State<W, T>>);
 struct State<W, T> {
     waiting: VecDeque<Waiting<W, T>>,
     in_flight: usize,
-    max_writes: usize,
+    /// A lower limit on the writes of a batch, and when it ends.
+    smaller: Option<(usize, Instant)>,
     max_in_flight_per_waiting: usize,
 }
 
@@ -57,7 +64,7 @@ pub enum BatchResponse<T> {
     Outcomes(Vec<Option<T>>),
     /// The batch had no effect, and never will.
     Refused,
-    /// Like `Refused`, because of its size. Later batches are half as large.
+    /// Like `Refused`, because of its size. The next batches are half as large, as they are after an error.
     TooLarge,
 }
 
@@ -128,10 +135,9 @@ impl<W, T> Batcher<W, T> {
     /// Takes the next batch, which begins with the oldest write.
     fn take(&self) -> (Vec<Waiting<W, T>>, InFlight<'_, W, T>) {
         let mut state = self.0.lock();
-        let (mut batch, mut bytes) = (Vec::<Waiting<W, T>>::new(), 0);
+        let (mut batch, mut bytes, max_writes) = (Vec::<Waiting<W, T>>::new(), 0, state.max_writes());
         for next in std::mem::take(&mut state.waiting) {
-            let has_room =
-                batch.is_empty() || batch.len() < state.max_writes && bytes + next.bytes <= MAX_BYTES;
+            let has_room = batch.is_empty() || batch.len() < max_writes && bytes + next.bytes <= MAX_BYTES;
             if has_room && batch.iter().all(|taken| taken.election != next.election) {
                 bytes += next.bytes;
                 batch.push(next);
@@ -150,14 +156,14 @@ impl<W, T> Batcher<W, T> {
         send_all: impl FnOnce(Vec<W>) -> F,
     ) {
         let (writes, callers): (Vec<_>, Vec<_>) = batch.into_iter().map(|it| (it.write, it.outcome)).unzip();
-        let outcomes: Vec<_> = match send_all(writes).await {
+        let response = send_all(writes).await;
+        if matches!(response, Ok(BatchResponse::TooLarge) | Err(_)) {
+            let mut state = self.0.lock();
+            state.smaller = Some((state.max_writes().min(callers.len() / 2), Instant::now() + SMALLER_FOR));
+        }
+        let outcomes: Vec<_> = match response {
             Ok(BatchResponse::Outcomes(outcomes)) => outcomes.into_iter().map(|it| it.map(Ok)).collect(),
-            Ok(BatchResponse::Refused) => callers.iter().map(|_| None).collect(),
-            Ok(BatchResponse::TooLarge) => {
-                let max_writes = &mut self.0.lock().max_writes;
-                *max_writes = (*max_writes).min(callers.len() / 2);
-                callers.iter().map(|_| None).collect()
-            }
+            Ok(BatchResponse::Refused | BatchResponse::TooLarge) => callers.iter().map(|_| None).collect(),
             Err(error) => callers.iter().map(|_| Some(Err(error.clone()))).collect(),
         };
         callers.into_iter().zip(outcomes).for_each(|(caller, outcome)| drop(caller.send(outcome)));
@@ -165,6 +171,10 @@ impl<W, T> Batcher<W, T> {
 }
 
 impl<W, T> State<W, T> {
+    fn max_writes(&self) -> usize {
+        self.smaller.filter(|(_, until)| Instant::now() < *until).map_or(MAX_WRITES, |(writes, _)| writes)
+    }
+
     /// Wakes the caller of the oldest write, if a batch is due.
     fn wake_sender(&self) {
         if self.in_flight <= self.waiting.len().saturating_mul(self.max_in_flight_per_waiting) {
@@ -214,7 +224,7 @@ impl<W, T> Default for Batcher<W, T> {
         Self(Mutex::new(State {
             waiting: VecDeque::new(),
             in_flight: 0,
-            max_writes: MAX_WRITES,
+            smaller: None,
             max_in_flight_per_waiting: MAX_IN_FLIGHT_PER_WAITING,
         }))
     }

@@ -87,6 +87,16 @@ async fn batches_shrink_to_what_the_service_accepts() {
 }
 
 #[tokio::test(start_paused = true)]
+async fn after_a_lost_response_batches_are_smaller_for_a_while() {
+    let client = Client::new(|_| Err(Error::new(ErrorKind::Timeout, Operation::Campaign)));
+    for (pause, largest) in [(Duration::ZERO, 64), (Duration::ZERO, 32), (SMALLER_FOR, 64)] {
+        sleep(pause).await;
+        join_all((0..65).map(|election| client.write(election, 1))).await;
+        assert_eq!(std::mem::take(&mut *client.requests.lock()).iter().map(Vec::len).max(), Some(largest));
+    }
+}
+
+#[tokio::test(start_paused = true)]
 async fn no_write_is_repeated_after_a_lost_response() {
     let client = Client::new(|_| Err(Error::new(ErrorKind::Timeout, Operation::Campaign)));
     let outcomes = join_all((0..3).map(|election| client.write(election, 1))).await;
