@@ -20,12 +20,20 @@ async fn lock_one(postgres: &Postgres) -> Result<Client> {
 
 #[tokio::test]
 async fn a_locked_election_does_not_hold_back_the_others_of_its_batch() -> Result<()> {
+    // Occasionally, the locked join is not in the same batch as the earlier ones.
+    for _ in 0..3 {
+        join_beside_a_locked_election().await?;
+    }
+    Ok(())
+}
+
+async fn join_beside_a_locked_election() -> Result<()> {
     let postgres = Postgres::start().await?;
     // A batch that waited for the lock would not give up during the test.
     let coordinator = connect(&postgres.endpoints(), &format!("{UNPOLLED}&timeout=3m")).await?;
     lead(&coordinator, "connects").await?.resign().await?;
     let rival = lock_one(&postgres).await?;
-    // On the library's own thread, all campaigns begin before any proceeds.
+    // On the library's own thread, the campaigns begin together.
     let campaigns = runtime().spawn(async move {
         join_all((0..8).map(async |i| lead(&coordinator, &format!("e-{i}")).await)).await
     });
