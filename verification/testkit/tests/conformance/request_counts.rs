@@ -19,7 +19,7 @@ on_batching_servers!(TTL:
 
 async fn a_transfer_costs_the_candidates_that_move_and_not_their_square(server: Server) -> Result<()> {
     let mut costs = Vec::new();
-    for candidates in [15, 60] {
+    for candidates in [15, 120] {
         let (link, coordinator) = server.connect().await?;
         let election = names(&format!("of-{candidates}"), 1);
         let mut workers = Vec::new();
@@ -40,8 +40,8 @@ async fn a_transfer_costs_the_candidates_that_move_and_not_their_square(server: 
         costs.push(bytes() - before);
         coordinator.close().await?;
     }
-    println!("bytes for 15 and 60 candidates: {costs:?}");
-    ensure!(costs[1] < costs[0] * 8, "TIMING: four times the candidates take {costs:?} bytes");
+    println!("bytes for 15 and 120 candidates: {costs:?}");
+    ensure!(costs[1] < costs[0] * 16, "TIMING: eight times the candidates take {costs:?} bytes");
     Ok(())
 }
 
