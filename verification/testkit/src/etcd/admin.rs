@@ -167,7 +167,7 @@ impl EtcdAdmin {
         Ok(answer.leases().iter().map(etcd_client::LeaseStatus::id).collect())
     }
 
-    /// Revokes `lease`, and the other leases of its session, whose keys name the same mailbox.
+    /// Revokes `lease`, and the other leases of its session, whose mailbox names begin with the same three bytes.
     ///
     /// # Errors
     /// When the server refuses.
@@ -176,7 +176,7 @@ impl EtcdAdmin {
             let options = LeaseTimeToLiveOptions::new().with_keys();
             let listed = self.client.lease_client().time_to_live(lease, Some(options)).await?;
             let name =
-                |key: &Vec<u8>| Some(str::from_utf8(key).ok()?.split_once(",m=")?.1.get(..8)?.to_owned());
+                |key: &Vec<u8>| Some(str::from_utf8(key).ok()?.split_once(",m=")?.1.get(..6)?.to_owned());
             anyhow::Ok(listed.keys().iter().find_map(name))
         };
         let own = mailbox(lease).await?;
