@@ -36,7 +36,12 @@ pub(crate) struct Endpoint {
     source: Option<Arc<Credentials<Connector>>>,
     connections: Connections,
     state: Mutex<State>,
+    /// Shared by the endpoints of one address, so that they pause together.
+    refused: Arc<Refused>,
 }
+
+/// A connector whose password etcd has rejected, the error, and when that password was last tried.
+type Refused = Mutex<Option<(Arc<Connector>, Error, Instant)>>;
 
 #[derive(Default)]
 struct State {
@@ -50,8 +55,6 @@ struct State {
     connecting: Option<(Connecting, AbortHandle)>,
     /// The error with which etcd rejected the client's password, and when that password was last tried.
     wrong_password: Option<(Error, Instant)>,
-    /// The same for a connector that could not build a client.
-    refused: Option<(Arc<Connector>, Error, Instant)>,
 }
 
 type Connecting = Shared<BoxFuture<'static, Result<Arc<Client>>>>;
@@ -66,6 +69,7 @@ impl Endpoint {
                 source: None,
                 connections: Connections::Reused,
                 state,
+                refused: Arc::default(),
             })]);
         }
         // `Config::validate` does not check this, because the application may parse a URL with a user and set
@@ -83,17 +87,30 @@ impl Endpoint {
         };
         let credentials = Arc::new(Credentials::new(config.password.as_ref(), config.tls.as_ref(), build));
         credentials.check().await?;
-        Ok(names.into_iter().map(|name| Self::new(name, &credentials, Connections::Reused)).collect())
+        Ok(names
+            .into_iter()
+            .map(|name| Self::new(name, &credentials, Connections::Reused, Arc::default()))
+            .collect())
     }
 
-    fn new(name: String, source: &Arc<Credentials<Connector>>, connections: Connections) -> Arc<Self> {
-        Arc::new(Self { name, source: Some(source.clone()), connections, state: Mutex::default() })
+    fn new(
+        name: String,
+        source: &Arc<Credentials<Connector>>,
+        connections: Connections,
+        refused: Arc<Refused>,
+    ) -> Arc<Self> {
+        Arc::new(Self { name, source: Some(source.clone()), connections, state: Mutex::default(), refused })
     }
 
     /// Returns an endpoint for the same address that opens a connection for each request. Returns `None` for a client
     /// that the application provided.
     pub(crate) fn with_new_connections(&self) -> Option<Arc<Self>> {
-        Some(Self::new(self.name.clone(), self.source.as_ref()?, Connections::PerRequest))
+        Some(Self::new(
+            self.name.clone(),
+            self.source.as_ref()?,
+            Connections::PerRequest,
+            self.refused.clone(),
+        ))
     }
 
     /// Makes the next request open a new connection, unless the application provided the client.
@@ -237,16 +254,18 @@ impl Endpoint {
 
     /// Builds a client. If etcd has just rejected this connector's password, returns that error again instead.
     async fn build(&self, connector: &Arc<Connector>) -> Result<(Client, Login)> {
-        if let Some((refused, error, tried)) = &self.state.lock().refused
+        if let Some((refused, error, tried)) = &mut *self.refused.lock()
             && Arc::ptr_eq(refused, connector)
-            && tried.elapsed() < WRONG_PASSWORD_PAUSE
         {
-            return Err(error.clone());
+            if tried.elapsed() < WRONG_PASSWORD_PAUSE {
+                return Err(error.clone());
+            }
+            *tried = Instant::now();
         }
         let built = connector.connect(&self.name, self.connections).await;
         let built = built.map_err(|error| error::from_server(&self.name, error, Operation::Connect));
         let rejection = built.as_ref().err().filter(|error| error::is_wrong_password(error));
-        self.state.lock().refused = rejection.map(|error| (connector.clone(), error.clone(), Instant::now()));
+        *self.refused.lock() = rejection.map(|error| (connector.clone(), error.clone(), Instant::now()));
         built
     }
 
