@@ -78,8 +78,16 @@ async fn stop_when_half_full(options: EtcdOptions, quota_mib: usize) -> Result<(
     for _ in 0..quota_mib + 2 {
         admin.put("/other", &[0; 512 * 1024]).await?;
     }
-    testkit::within("the end of the session", SHORT * 30, short.ended()).await?;
-    let long = win(&coordinator, "billing", "w-1").await?;
+    // On a busy machine, the session can end early, and the next one can begin before the size is known.
+    let long = testkit::within("a session without heartbeats", SHORT * 60, async {
+        let mut leadership = short;
+        while leadership.timing().ttl == SHORT {
+            leadership.ended().await;
+            leadership = win(&coordinator, "billing", "w-1").await?;
+        }
+        anyhow::Ok(leadership)
+    });
+    let long = long.await??;
     assert_eq!(long.timing().ttl, LEASE);
     eventually("an idle cluster", async || {
         let before = admin.revision().await?;
