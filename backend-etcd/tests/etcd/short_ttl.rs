@@ -2,7 +2,7 @@
 
 use std::time::Duration;
 
-use anyhow::Result;
+use anyhow::{Context, Result};
 use election_conformance::assert_safe;
 use election_core::Loss;
 use election_etcd::etcd_client::{Client, ConnectOptions, Permission, RoleRevokePermissionOptions};
@@ -15,6 +15,7 @@ use crate::support::{
 
 const SHORT: Duration = Duration::from_millis(1500);
 const LEASE: Duration = Duration::from_secs(2);
+const BUSY: &str = "TIMING: on a busy machine, so short a session can end during the campaign";
 
 #[tokio::test(flavor = "multi_thread")]
 async fn a_user_without_the_permission_for_heartbeats_relies_on_leases() -> Result<()> {
@@ -27,11 +28,11 @@ async fn a_user_without_the_permission_for_heartbeats_relies_on_leases() -> Resu
     let wide = connect_to(&format!("etcd://wide:secret@{}?ttl=1500ms&timeout=15s", link.endpoint())).await?;
     let narrow =
         connect_to(&format!("etcd://narrow:secret@{}?ttl=1500ms&timeout=15s", etcd.authority())).await?;
-    let old = win(&wide, "billing", "wide").await?;
+    let old = win(&wide, "billing", "wide").await.context(BUSY)?;
     let campaign = spawn_campaign(&narrow.elector("billing")?, "narrow");
     one_waits(&narrow).await?;
     link.sever();
-    let new = within(campaign).await???;
+    let new = within(campaign).await??.context(BUSY)?;
     assert_safe!(old.check().is_err(), "two candidates lead");
     assert_eq!((old.timing().ttl, new.timing().ttl), (SHORT, LEASE));
     Ok(())
@@ -50,7 +51,7 @@ async fn a_leader_that_can_no_longer_write_its_heartbeat_stops() -> Result<()> {
     root.role_grant_permission("worker", Permission::read_write(heartbeats).with_prefix()).await?;
     let url = format!("etcd://worker:secret@{}?ttl=1500ms&timeout=15s", etcd.authority());
     let coordinator = connect_to(&url).await?;
-    let leadership = win(&coordinator, "billing", "w-1").await?;
+    let leadership = win(&coordinator, "billing", "w-1").await.context(BUSY)?;
     assert_eq!(leadership.timing().ttl, SHORT);
     let options = RoleRevokePermissionOptions::new().with_prefix();
     root.role_revoke_permission("worker", heartbeats, Some(options)).await?;
@@ -73,7 +74,7 @@ async fn heartbeats_stop_with_their_session_long_before_the_database_is_full() -
 async fn stop_when_half_full(options: EtcdOptions, quota_mib: usize) -> Result<()> {
     let etcd = start_with(options).await?;
     let (admin, coordinator) = (etcd.admin().await?, connect(&etcd, "ttl=1500ms&timeout=15s").await?);
-    let short = win(&coordinator, "billing", "w-1").await?;
+    let short = win(&coordinator, "billing", "w-1").await.context(BUSY)?;
     assert_eq!(short.timing().ttl, SHORT);
     for _ in 0..quota_mib + 2 {
         admin.put("/other", &[0; 512 * 1024]).await?;
@@ -83,7 +84,7 @@ async fn stop_when_half_full(options: EtcdOptions, quota_mib: usize) -> Result<(
         let mut leadership = short;
         while leadership.timing().ttl == SHORT {
             leadership.ended().await;
-            leadership = win(&coordinator, "billing", "w-1").await?;
+            leadership = win(&coordinator, "billing", "w-1").await.context(BUSY)?;
         }
         anyhow::Ok(leadership)
     });
