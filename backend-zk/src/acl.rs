@@ -24,7 +24,13 @@ impl Access {
         if config.tls.is_none() && config.clients.is_none() {
             return Ok(Self::Anyone);
         }
-        let read = match client.get_acl(&format!("{}/{SESSIONS}", config.root)).await {
+        let sessions = format!("{}/{SESSIONS}", config.root);
+        let read = match client.get_acl(&sessions).await {
+            Err(zk::Error::NoNode)
+                if !config.read_only && protect(client, &config.root, &sessions).await? =>
+            {
+                client.get_acl(&sessions).await
+            }
             Err(zk::Error::NoNode) => client.get_acl(&config.root).await,
             read => read,
         };
@@ -59,19 +65,41 @@ impl Access {
     /// Returns the ACL for `<root>/.sessions` and `<root>/.checkpoints`.
     ///
     /// The `delete` permission on such a znode covers its children, regardless of their own ACLs. So the znode gets the
-    /// root's ACL, which names the users who share the root, but a `digest` user leaves out `world:anyone`.
+    /// root's ACL, which names the users who share the root, but a session whose own znodes are protected never
+    /// creates an open one.
     pub(crate) async fn for_parent(&self, client: &zk::Client, root: &str) -> Result<Vec<Acl>, zk::Error> {
-        let is_private = matches!(self, Self::Creator);
         let mut acls = match client.get_acl(root).await {
             Err(zk::Error::NoAuth | zk::Error::NoNode) => Vec::new(),
             read => read?.0,
         };
+        let is_private = matches!(self, Self::Creator) || (is_open(&acls) && !is_open(&self.acls()));
         acls.retain(|acl| !is_masked(acl) && !(is_private && acl.scheme() == "world"));
         if is_private || acls.is_empty() {
             acls.extend_from_slice(&self.acls());
         }
         Ok(acls)
     }
+}
+
+/// If the root is open or missing, creates `sessions` for the client's login. Returns whether it has done so.
+async fn protect(client: &zk::Client, root: &str, sessions: &str) -> Result<bool, zk::Error> {
+    match client.get_acl(root).await {
+        Ok((acls, _)) if is_open(&acls) => {}
+        Err(zk::Error::NoNode) => {}
+        Ok(_) | Err(zk::Error::NoAuth) => return Ok(false),
+        Err(error) => return Err(error),
+    }
+    let acls = Access::Creator.for_parent(client, root).await?;
+    match client.mkdir(sessions, &zk::CreateMode::Persistent.with_acls(zk::Acls::new(&acls))).await {
+        // `InvalidAcl` means that the client has no login. The first heartbeat explains a `NoAuth`.
+        Err(zk::Error::InvalidAcl | zk::Error::NoAuth) => Ok(false),
+        created => created.map(|()| true),
+    }
+}
+
+/// Returns whether anyone may create znodes.
+fn is_open(acls: &[Acl]) -> bool {
+    acls.iter().any(|acl| acl.scheme() == "world" && acl.permission().has(Permission::CREATE))
 }
 
 /// If we lack the `admin` permission, servers mask each digest in an ACL as `x`, so we cannot copy it.

@@ -51,9 +51,9 @@ pub struct Config {
     pub servers: Vec<String>,
     /// The user name for the `digest` authentication scheme. It must not contain a colon.
     ///
-    /// If a user is set, only that identity can access the znodes that the library creates. Otherwise any
-    /// client can, except that clients with TLS or [SASL](Self::with_clients) keep to a protected [root](Self::root)'s
-    /// identities. A process without permission to read an election's records sees
+    /// If a user is set, only that identity can access the znodes that the library creates. With a client
+    /// certificate or [SASL](Self::with_clients), the identities that share the [root](Self::root) can. Without a login,
+    /// any client can. A process without permission to read an election's records sees
     /// [`Vacant`](election_core::LeaderEvent::Vacant) or an error even while there is a leader, so use the
     /// same user and password in all processes of an election.
     pub user: Option<String>,
@@ -92,7 +92,7 @@ pub struct Config {
     /// The parent znode of all elections. The root and `<root>/.sessions` are created if absent, and the first save of a
     /// checkpoint creates `<root>/.checkpoints`.
     ///
-    /// With a [user](Self::user), these two znodes are open only to that user and to the identities that the root's
+    /// With a login, these two znodes are open only to that login and to the identities that the root's
     /// ACL names, even if the root is open to all. To share a root between users, either name them all in the root's
     /// ACL with all permissions, or create both znodes yourself with an ACL for those users.
     ///

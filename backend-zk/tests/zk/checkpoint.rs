@@ -158,16 +158,22 @@ async fn a_login_protects_what_it_creates_and_shares_it_only_with_the_users_that
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_sasl_login_creates_no_open_znode_under_a_protected_root_even_if_it_cannot_read_the_acl() {
+async fn a_sasl_login_creates_no_open_znode_under_any_root() {
     let zk = start_with(ZkOptions::new().sasl_digest("app", "secret")).await;
     let log_in = |servers: String| async move {
         let connector = Client::connector().with_session_timeout(std::time::Duration::from_secs(40));
         connector.with_sasl(SaslOptions::digest_md5("app", "secret")).connect(&servers).await
     };
     let (client, user) = (log_in(zk.authority()).await.unwrap(), AuthId::new("sasl", "app"));
-    for (root, permission) in [("/readable", Permission::ALL), ("/unreadable", Permission::CREATE)] {
-        let acl = [Acl::new(permission, user.clone())];
-        client.create(root, b"", &CreateMode::Persistent.with_acls(Acls::new(&acl))).await.unwrap();
+    for (root, acl) in [
+        ("/readable", Some(Acl::new(Permission::ALL, user.clone()))),
+        ("/unreadable", Some(Acl::new(Permission::CREATE, user.clone()))),
+        ("/open", Some(Acl::new(Permission::ALL, AuthId::anyone()))),
+        ("/missing", None),
+    ] {
+        if let Some(acl) = acl {
+            client.create(root, b"", &CreateMode::Persistent.with_acls(Acls::new(&[acl]))).await.unwrap();
+        }
         let config: Config = format!("zk://{}?ttl=20s&root={root}", zk.authority()).parse().unwrap();
         let coordinator = Coordinator::connect(config.with_clients(log_in)).await.unwrap();
         let leader = campaign(&elector(&coordinator, "e"), "a").await;
