@@ -162,10 +162,29 @@ impl Schedule {
     pub fn needs_time_zone(&self) -> bool {
         // 500 such steps cover a year, and drift through the hours and minutes.
         const STEP: u64 = (17 * 60 + 41) * 60;
-        let (Rule::Cron(cron, _), true) = (&self.rule, self.lacks_zone) else { return false };
-        let local = Self { rule: Rule::Cron(cron.clone(), TimeZone::system()), ..self.clone() };
+        let Some(local) = self.read_in(TimeZone::system) else { return false };
         let now = Tick::floor(WallClock::system().now());
         (0..500).map(|step| now.plus(step * STEP)).any(|time| self.after(time) != local.after(time))
+    }
+
+    /// Returns whether the schedule names no time zone, and a scheduler in some zone would have started a program twice
+    /// from `tick` until `now`. Both starts would have been taken for that one tick.
+    pub(super) fn may_have_been_due_twice(&self, tick: Tick, now: Tick) -> bool {
+        // A punctual start need not load every zone.
+        if now.seconds_since(tick) < 60 {
+            return false;
+        }
+        let zones = jiff::tz::db();
+        let mut readings = zones
+            .available()
+            .map_while(|name| self.read_in(|| zones.get(name.as_str()).unwrap_or(TimeZone::UTC)));
+        readings.any(|reading| reading.ticks(tick.minus(1), now).nth(1).is_some())
+    }
+
+    /// Returns what the schedule means to a scheduler in `zone`, or `None` if that does not depend on the scheduler.
+    fn read_in(&self, zone: impl FnOnce() -> TimeZone) -> Option<Self> {
+        let (Rule::Cron(cron, _), true) = (&self.rule, self.lacks_zone) else { return None };
+        Some(Self { rule: Rule::Cron(cron.clone(), zone()), ..self.clone() })
     }
 
     pub(super) fn after(&self, time: Tick) -> Option<Tick> {

@@ -93,6 +93,8 @@ impl Job {
     ///   unknown outcome; or if the saved tick lies [in the future](super::State::tick_in_future). Use
     ///   [`State::outcome`](super::State::outcome) to distinguish these cases.
     /// - [`InvalidConfig`](ErrorKind::InvalidConfig) if the schedule [needs a time zone](super::Schedule::needs_time_zone).
+    ///   Also if it names no zone and the tick has already finished, but a scheduler in another zone could have started
+    ///   this process for a later run.
     /// - [`Timeout`](ErrorKind::Timeout) if the process gave up waiting.
     /// - [`Closed`](ErrorKind::Closed) if the job was told to stop before the tick finished.
     /// - The errors of [`run`](Self::run).
@@ -115,7 +117,8 @@ impl Job {
                     job.schedule
                 )));
             }
-            let tick = job.tick_at(job.clock.now()).ok_or_else(|| {
+            let started = job.clock.now();
+            let tick = job.tick_at(started).ok_or_else(|| {
                 Error::invalid_config(format!(
                     "the schedule \"{}\" has no tick before this host's current time: correct the system clock",
                     job.schedule
@@ -123,7 +126,18 @@ impl Job {
             })?;
             let runner = Runner::new(&job, Goal::One(tick), context, work);
             runner.run().await?;
-            Ok(if runner.has_finished(tick) { Once::Ran(tick) } else { Once::AlreadyDone(tick) })
+            if runner.has_finished(tick) {
+                return Ok(Once::Ran(tick));
+            }
+            if job.schedule.may_have_been_due_twice(tick, Tick::floor(started)) {
+                return Err(Error::invalid_config(format!(
+                    "nothing was run, because the latest tick in UTC, {tick}, has finished, but a scheduler in another \
+                     time zone may have started this process for a later run: name the scheduler's zone, as in \
+                     \"CRON_TZ=UTC {}\"",
+                    job.schedule
+                )));
+            }
+            Ok(Once::AlreadyDone(tick))
         })
     }
 

@@ -202,3 +202,29 @@ async fn a_time_of_day_needs_a_time_zone_on_a_host_that_is_not_in_utc() {
     );
     assert!(matches!(once("CRON_TZ=UTC 0 9,21 * * *").await, Ok(Once::Ran(_))));
 }
+
+/// The host is in UTC, and its scheduler in New York, as with a CronJob's `timeZone`.
+#[tokio::test(start_paused = true)]
+async fn a_start_that_may_be_for_a_later_run_in_another_zone_does_not_succeed() {
+    const HOUR: u64 = 3600;
+    for (schedule, is_ambiguous) in
+        [("0 9,10 * * *", true), ("CRON_TZ=UTC 0 9,10 * * *", false), ("0 10 * * *", false)]
+    {
+        let world = World::new();
+        let once = async || world.start_once(world.job(schedule), succeed).exit().await;
+        world.until(14 * HOUR).await;
+        assert_eq!(once().await.unwrap(), Once::Ran(at(10 * HOUR)));
+        world.until(15 * HOUR).await;
+        match once().await {
+            Ok(once) => {
+                assert!(!is_ambiguous && once == Once::AlreadyDone(at(10 * HOUR)), "{schedule}: {once:?}")
+            }
+            Err(error) => assert!(
+                is_ambiguous
+                    && error.kind() == ErrorKind::InvalidConfig
+                    && error.to_string().contains("CRON_TZ"),
+                "{schedule}: {error}"
+            ),
+        }
+    }
+}
