@@ -80,6 +80,8 @@ const GATE: Suite = Suite {
         "testkit conformance",
         // These tests start one JVM after another, which keeps both cores busy.
         "election-zk *",
+        // The demo has a TTL of 100 ms, which its renewals miss beside a busy binary.
+        "examples billing",
     ],
     patience: Duration::from_mins(5),
     ..LONG
