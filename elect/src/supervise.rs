@@ -24,6 +24,7 @@ pub(crate) mod grace;
 pub(crate) mod guardian;
 pub(crate) mod held_locks;
 pub(crate) mod input;
+mod loader;
 mod procfs;
 pub(crate) mod running;
 pub(crate) mod runtime_dir;

@@ -2,9 +2,15 @@
 //!
 //! `elect run` does the same, but `pkill -9 -f elect` kills it together with the watchdog. The kernel then kills only
 //! COMMAND itself, and COMMAND's children would keep working beside the next leader. So neither the guardian's name nor
-//! its command line mentions `elect` or COMMAND: it receives the watchdog's arguments in environment variables.
+//! its command line mentions `elect` or COMMAND: it receives the watchdog's arguments in environment variables. And since
+//! `killall /usr/bin/elect` and `pidof` select processes by their executable, the guardian's is the dynamic [`Loader`].
 
-use std::{env, os::unix::process::CommandExt, process::Command, time::Duration};
+use std::{
+    env,
+    os::{fd::RawFd, unix::process::CommandExt},
+    process::Command,
+    time::Duration,
+};
 
 use anyhow::Result;
 use clap::Args;
@@ -14,6 +20,7 @@ use tokio::time::timeout;
 use super::{
     children::{Children, exit_code},
     exec::own_binary,
+    loader::{Binary, Loader},
     signals::Signals,
 };
 use crate::{exit, options::Global, stderr};
@@ -26,6 +33,8 @@ const KILL_FOR: Duration = Duration::from_millis(250);
 pub(crate) struct Guardian {
     /// The number of the watchdog's arguments.
     arguments: usize,
+    /// The inherited descriptor of this binary, if the dynamic loader has started it.
+    binary: Option<RawFd>,
 }
 
 fn variable(argument: usize) -> String {
@@ -34,10 +43,11 @@ fn variable(argument: usize) -> String {
 
 impl Guardian {
     /// Returns a `Command` that runs this binary with the arguments of `watchdog`, as the child of a guardian.
-    pub(super) fn command(watchdog: &Command, global: &Global) -> Command {
-        let mut guardian = own_binary();
+    pub(super) fn command(watchdog: &Command, loader: Option<&Loader>, global: &Global) -> Command {
+        let mut guardian = loader.map_or_else(own_binary, Loader::command);
         guardian.arg0("guardian").args(global.json.then_some("--json"));
         guardian.arg("_guardian").arg(watchdog.get_args().len().to_string());
+        guardian.args(loader.map(|loader| loader.descriptor().to_string()));
         guardian.envs(watchdog.get_args().enumerate().map(|(number, argument)| (variable(number), argument)));
         guardian
     }
@@ -47,7 +57,8 @@ impl Guardian {
         // Catch signals so that they do not kill the guardian.
         let _signals = Signals::catch()?;
         let mut children = Children::adopt()?;
-        let mut watchdog = own_binary();
+        let binary = self.binary.map(Binary::inherited).transpose()?;
+        let mut watchdog = binary.as_ref().map_or_else(own_binary, Binary::command);
         for name in (0..self.arguments).map(variable) {
             watchdog.args(env::var_os(&name)).env_remove(name);
         }

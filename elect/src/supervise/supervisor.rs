@@ -16,6 +16,7 @@ use super::{
     ended::Ended,
     grace::Grace,
     input::Input,
+    loader::Loader,
     running::{Event, Limits, Running, reason_to_end},
     runtime_dir::RuntimeDir,
     session::{READS_PER_TTL, Session, SessionOptions},
@@ -106,7 +107,8 @@ impl<'a> Supervisor<'a> {
         let Supervision { election, command, .. } = self.supervision;
         let session = self.session;
         let orders = Orders::new()?;
-        let mut watchdog = Watchdog::command(&orders, session, command);
+        let loader = Loader::find();
+        let mut watchdog = Watchdog::command(&orders, session, command, loader.as_ref());
         watchdog.env("ELECT_ELECTION", election.as_str()).env("ELECT_ID", session.candidate.id().as_str());
         // Only warn on failure: a COMMAND that uses no checkpoint must also run where sockets are forbidden.
         let checkpoint = CheckpointSocket::bind().inspect_err(|error| {

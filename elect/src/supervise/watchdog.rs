@@ -44,6 +44,7 @@ use super::{
     exec::{Exec, own_program},
     grace::Stop,
     guardian::{Guardian, die},
+    loader::Loader,
     session::Session,
     signals::{Received, Signals},
 };
@@ -151,11 +152,16 @@ enum End {
 
 impl Watchdog {
     /// Returns a `Command` that starts a watchdog under its guardian.
-    pub(super) fn command(orders: &Orders, session: &Session, command: &[OsString]) -> Command {
+    pub(super) fn command(
+        orders: &Orders,
+        session: &Session,
+        command: &[OsString],
+        loader: Option<&Loader>,
+    ) -> Command {
         let mut watchdog = own_program("_watchdog", session.global);
         let pipes = [orders.writer.as_raw_fd(), orders.report.as_raw_fd()];
         watchdog.args(pipes.map(|pipe| pipe.to_string())).args([&session.dir, &session.file]);
-        Guardian::command(watchdog.arg("--").args(command), session.global)
+        Guardian::command(watchdog.arg("--").args(command), loader, session.global)
     }
 
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {

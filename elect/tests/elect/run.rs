@@ -171,7 +171,9 @@ async fn pkill_of_everything_that_mentions_elect_also_ends_the_commands_children
     let guardian = child_of(run.id())?;
     let matches = |pid: &u32| {
         let read = |file| fs::read_to_string(format!("/proc/{pid}/{file}")).unwrap_or_default();
+        // `pkill -f` looks at the name and the command line, and `killall PATH` and `pidof` at the executable.
         (read("comm") + &read("cmdline")).contains("elect")
+            || fs::read_link(format!("/proc/{pid}/exe")).ok() == fs::canonicalize(ELECT).ok()
     };
     let supervisors: Vec<u32> =
         [run.id(), guardian, child_of(guardian)?].into_iter().filter(matches).collect();
