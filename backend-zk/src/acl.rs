@@ -85,7 +85,19 @@ impl Access {
 async fn protect(client: &zk::Client, root: &str, sessions: &str) -> Result<bool, zk::Error> {
     match client.get_acl(root).await {
         Ok((acls, _)) if is_open(&acls) => {}
-        Err(zk::Error::NoNode) => {}
+        // Other applications may share the root's ancestors.
+        Err(zk::Error::NoNode) => {
+            if let Some((ancestors, _)) = root.rsplit_once('/').filter(|(ancestors, _)| !ancestors.is_empty())
+            {
+                match client
+                    .mkdir(ancestors, &zk::CreateMode::Persistent.with_acls(zk::Acls::anyone_all()))
+                    .await
+                {
+                    Ok(()) | Err(zk::Error::NoAuth) => {}
+                    Err(error) => return Err(error),
+                }
+            }
+        }
         Ok(_) | Err(zk::Error::NoAuth) => return Ok(false),
         Err(error) => return Err(error),
     }

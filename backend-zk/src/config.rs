@@ -92,7 +92,7 @@ pub struct Config {
     /// The parent znode of all elections. The root and `<root>/.sessions` are created if absent, and the first save of a
     /// checkpoint creates `<root>/.checkpoints`.
     ///
-    /// With a login, these two znodes are open only to that login and to the identities that the root's
+    /// With a login, these two znodes are created for that login and for the identities that the root's
     /// ACL names, even if the root is open to all. To share a root between users, either name them all in the root's
     /// ACL with all permissions, or create both znodes yourself with an ACL for those users.
     ///

@@ -170,6 +170,7 @@ async fn a_sasl_login_creates_no_open_znode_under_any_root() {
         ("/unreadable", Some(Acl::new(Permission::CREATE, user.clone()))),
         ("/open", Some(Acl::new(Permission::ALL, AuthId::anyone()))),
         ("/missing", None),
+        ("/apps/missing", None),
     ] {
         if let Some(acl) = acl {
             client.create(root, b"", &CreateMode::Persistent.with_acls(Acls::new(&[acl]))).await.unwrap();
@@ -183,6 +184,7 @@ async fn a_sasl_login_creates_no_open_znode_under_any_root() {
             assert_safe!(acls.iter().all(|acl| *acl.auth_id() == user), "{root}/{path}: {acls:?}");
         }
     }
+    zk.admin().await.unwrap().create("/apps/another", b"").await.unwrap();
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
