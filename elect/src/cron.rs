@@ -37,7 +37,7 @@ pub(crate) struct Cron {
     /// CronJobs
     ///
     /// The exit code is 0 only if the tick has finished, on any machine. Otherwise it is the code of this
-    /// process's last failed attempt, 75 if this process gave up waiting, or 1.
+    /// process's last failed attempt, 75 if this process gave up waiting, 125 if it needs --time-zone, or 1.
     ///
     /// Put any |, && or > inside COMMAND, as in -- sh -c 'a && b'. Anything outside COMMAND runs on every
     /// machine.

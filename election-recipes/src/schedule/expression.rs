@@ -10,7 +10,7 @@ use croner::parser::{CronParser, FixedTimeRule, Year};
 use croner::{Cron, JobType};
 use election_core::recipe::{ErrorExt, duration};
 use election_core::{Error, Result};
-use jiff::tz::TimeZone;
+use jiff::tz::{TimeZone, TimeZoneDatabase};
 
 use super::clock::WallClock;
 use super::tick::Tick;
@@ -174,7 +174,7 @@ impl Schedule {
         if now.seconds_since(tick) < 60 {
             return false;
         }
-        let zones = jiff::tz::db();
+        let zones = TimeZoneDatabase::bundled();
         let mut readings = zones
             .available()
             .map_while(|name| self.read_in(|| zones.get(name.as_str()).unwrap_or(TimeZone::UTC)));

@@ -132,8 +132,8 @@ impl Job {
             if job.schedule.may_have_been_due_twice(tick, Tick::floor(started)) {
                 return Err(Error::invalid_config(format!(
                     "nothing was run, because the latest tick in UTC, {tick}, has finished, but a scheduler in another \
-                     time zone may have started this process for a later run: name the scheduler's zone, as in \
-                     \"CRON_TZ=UTC {}\"",
+                     time zone may have started this process for a later run: write the schedule as \"CRON_TZ=ZONE {}\", \
+                     with the scheduler's zone, such as America/New_York or UTC",
                     job.schedule
                 )));
             }
