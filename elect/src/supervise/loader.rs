@@ -26,17 +26,13 @@ pub(super) struct Loader {
 }
 
 impl Loader {
-    /// Returns `None` if this binary is linked statically, would lose its file capabilities, or does not run through the
+    /// Returns `None` if this binary is linked statically or unreadable, would lose its file capabilities, or does not run through the
     /// loader, as under a policy that forbids it.
     pub(super) fn find() -> Option<Self> {
         if dumpable_behavior() != Ok(DumpableBehavior::Dumpable) {
             return None;
         }
-        let maps = fs::read_to_string("/proc/self/maps").ok()?;
-        let mut files = maps.lines().filter_map(|line| line.split_whitespace().nth(5)).map(PathBuf::from);
-        let path = files
-            .find(|file| file.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"ld-")))?;
-        let loader = Self { path, binary: File::open("/proc/self/exe").ok()? };
+        let loader = Self { path: loader_path()?, binary: File::open("/proc/self/exe").ok()? };
         fcntl_setfd(&loader.binary, FdFlags::empty()).ok()?;
         let trial = loader.command().arg("--version").stdout(Stdio::null()).stderr(Stdio::null()).status();
         trial.ok()?.success().then_some(loader)
@@ -70,6 +66,19 @@ impl Binary {
         command.arg0("elect");
         command
     }
+}
+
+/// Returns the file that the kernel has mapped as this process's dynamic loader.
+fn loader_path() -> Option<PathBuf> {
+    /// The key of the loader's address in the auxiliary vector.
+    const AT_BASE: usize = 7;
+    let vector = fs::read("/proc/self/auxv").ok()?;
+    let words = Vec::from_iter(vector.as_chunks().0.iter().map(|word| usize::from_ne_bytes(*word)));
+    let [_, address] = words.as_chunks().0.iter().find(|[key, _]| *key == AT_BASE)?;
+    let maps = fs::read("/proc/self/maps").ok()?;
+    let maps = String::from_utf8_lossy(&maps);
+    let mapping = maps.lines().find(|line| line.starts_with(&format!("{address:08x}-")))?;
+    mapping.split_whitespace().nth(5).map(PathBuf::from)
 }
 
 fn path_of(descriptor: RawFd) -> String {
