@@ -18,11 +18,14 @@ async fn a_save_is_one_request_and_one_commit() -> Result<()> {
         let leadership = win(&coordinator, "billing", "w-1").await?;
         leadership.load_checkpoint().await?;
         let revision = admin.revision().await?;
-        let before = started(&etcd, "Txn").await? + started(&etcd, "Range").await?;
+        let (txns, reads) = (started(&etcd, "Txn").await?, started(&etcd, "Range").await?);
         for _ in 0..20 {
             leadership.save_checkpoint("unchanged").await?;
         }
-        assert_eq!(started(&etcd, "Txn").await? + started(&etcd, "Range").await? - before, 20.0);
+        assert_eq!(started(&etcd, "Txn").await? - txns, 20.0);
+        // The watch stream checks periodically, with one read, that its server does not lag.
+        let reads = started(&etcd, "Range").await? - reads;
+        assert!(reads < 5.0, "{reads} reads");
         assert_eq!(admin.revision().await? - revision, 20);
         leadership.resign().await?;
     }

@@ -184,7 +184,11 @@ async fn a_sasl_login_creates_no_open_znode_under_any_root() {
             assert_safe!(acls.iter().all(|acl| *acl.auth_id() == user), "{root}/{path}: {acls:?}");
         }
     }
-    zk.admin().await.unwrap().create("/apps/another", b"").await.unwrap();
+    assert_eq!(
+        client.get_acl("/apps").await.unwrap().0,
+        *Acls::anyone_all(),
+        "other applications need /apps"
+    );
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
