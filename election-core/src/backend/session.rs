@@ -56,7 +56,8 @@ pub trait SessionService: Send + Sync + 'static {
     /// Removes an ended session and its records from the service, so that other candidates need not wait for the TTL.
     ///
     /// # Errors
-    /// If the service does not confirm it within a bounded time. The next session then [revokes](Self::revoke) this session.
+    /// If the service does not confirm it within a bounded time. The next session [revokes](Self::revoke) this session
+    /// then, and already while a slow call is still running.
     fn close(&self, session: Arc<Self::Session>) -> impl Future<Output = Result<()>> + Send;
 
     /// Removes the session with this [`handle`](Self::handle), using the connection of the `current` session,

@@ -1,6 +1,7 @@
 //! The task that opens, renews and closes a coordinator's [`Sessions`], on any backend.
 
 use std::future::pending;
+use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -290,7 +291,7 @@ impl<S: SessionService> SessionTask<S> {
             if let Err(error) = Retry::forever().retry_if(Error::is_retryable).run(attempt).await {
                 tracing::debug!(%error, "cannot remove an ended session: it will expire with its TTL");
             }
-            self.handles.unremoved.send_modify(|handles| drop(handles.remove(0)));
+            self.handles.unremoved.send_modify(|handles| handles.retain(|it| *it != handle));
         }
         pending().await
     }
@@ -344,10 +345,19 @@ impl<S: SessionService> SessionTask<S> {
             // Let pending resignations be confirmed before the session is closed.
             let _ = time::timeout(timeout, state.removed()).await;
             let handle = S::handle(&session);
-            service.close(session).await.inspect_err(|_| {
-                unremoved
-                    .send_modify(|handles| handles.extend((handles.len() < MAX_UNREMOVED).then_some(handle)));
-            })
+            let mut closing = pin!(service.close(session));
+            // The next session may reach the service long before this session's connection does. So pass the removal on
+            // as soon as it is slow, and not only when it has failed.
+            let prompt = time::timeout(state.timing().attempt_timeout / 4, &mut closing).await;
+            if !matches!(prompt, Ok(Ok(()))) {
+                unremoved.send_modify(|all| all.extend((all.len() < MAX_UNREMOVED).then(|| handle.clone())));
+            }
+            match prompt {
+                Ok(closed) => closed,
+                Err(_) => {
+                    closing.await.inspect(|()| unremoved.send_modify(|all| all.retain(|it| *it != handle)))
+                }
+            }
         });
     }
 }

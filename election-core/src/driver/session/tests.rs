@@ -22,13 +22,16 @@ struct Service {
     renews: bool,
     /// How long `open` takes.
     open_delay: Duration,
+    /// How long `close` takes.
+    close_delay: Duration,
     requests: Arc<Mutex<Vec<&'static str>>>,
 }
 
 impl Service {
     fn new() -> Self {
         let (error, requests) = (Arc::default(), Arc::default());
-        Self { clock: Arc::new(TokioClock::new()), error, renews: true, open_delay: Duration::ZERO, requests }
+        let (open_delay, close_delay) = (Duration::ZERO, Duration::ZERO);
+        Self { clock: Arc::new(TokioClock::new()), error, renews: true, open_delay, close_delay, requests }
     }
 
     fn record(&self, request: &'static str) -> Result<()> {
@@ -72,6 +75,7 @@ impl SessionService for Service {
     }
 
     async fn close(&self, _: Arc<Session>) -> Result<()> {
+        sleep(self.close_delay).await;
         self.record("close")
     }
 
@@ -144,6 +148,20 @@ async fn a_late_rotation_is_retried_with_backoff_and_the_lost_session_is_removed
     let _next = sessions.current(Operation::Campaign).await.unwrap();
     sleep(TTL).await;
     assert_eq!((service.count("close"), service.count("revoke")), (1, 1));
+}
+
+/// After an outage, the lost session's client may still be waiting to reconnect.
+#[tokio::test(start_paused = true)]
+async fn the_next_session_removes_a_lost_one_whose_close_is_slow() {
+    for (close_delay, revocations) in [(TTL, 1), (Duration::from_millis(10), 0)] {
+        let service = Service { close_delay, ..Service::new() };
+        let sessions =
+            Sessions::spawn(Arc::new(service.clone()), TIMEOUT, HandleStore::default(), Arc::default());
+        sessions.current(Operation::Campaign).await.unwrap().0.end(Loss::Unproven);
+        let _next = sessions.current(Operation::Campaign).await.unwrap();
+        sleep(TTL / 4).await;
+        assert_eq!(service.count("revoke"), revocations, "if closing takes {close_delay:?}");
+    }
 }
 
 #[tokio::test(start_paused = true)]
