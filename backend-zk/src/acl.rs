@@ -1,5 +1,6 @@
 //! [`Access`]: the ACLs of the znodes that a session creates. ZooKeeper itself never inherits an ACL.
 
+use election_core::backend::should_log;
 use zookeeper_client::{self as zk, Acl, Permission};
 
 use crate::config::Config;
@@ -16,7 +17,8 @@ pub(crate) enum Access {
 
 impl Access {
     /// A SASL or certificate login may differ between the processes of an election, so such a client shares its znodes
-    /// with the identities in the ACL of `<root>/.sessions`. Every candidate may create a znode there.
+    /// with the identities in the ACL of `<root>/.sessions`. Every candidate may create a znode there. If that znode is
+    /// open or missing, the client shares them with the identities that the root's ACL names.
     pub(crate) async fn of(client: &zk::Client, config: &Config) -> Result<Self, zk::Error> {
         if config.user.is_some() {
             return Ok(Self::Creator);
@@ -25,20 +27,28 @@ impl Access {
             return Ok(Self::Anyone);
         }
         let sessions = format!("{}/{SESSIONS}", config.root);
-        let read = match client.get_acl(&sessions).await {
-            Err(zk::Error::NoNode)
-                if !config.read_only && protect(client, &config.root, &sessions).await? =>
-            {
-                client.get_acl(&sessions).await
-            }
-            Err(zk::Error::NoNode) => client.get_acl(&config.root).await,
-            read => read,
-        };
-        let mut named = match read {
-            Err(zk::Error::NoNode) => return Ok(Self::Anyone),
-            // The root is protected, but we cannot tell who shares it.
+        let mut named = match client.get_acl(&sessions).await {
+            Ok((acls, _)) if !is_open(&acls) => acls,
+            // The znode is protected, but we cannot tell who shares it.
             Err(zk::Error::NoAuth) => return Ok(Self::Creator),
-            read => read?.0,
+            Ok(_) | Err(zk::Error::NoNode) if config.read_only => return Ok(Self::Anyone),
+            // An open znode does not show that anyone meant to share it: a process without a login may have created it.
+            Ok((open, _)) => {
+                let protected = protect(client, &config.root, &sessions).await?;
+                if protected.is_some() && should_log("open sessions znode") {
+                    tracing::warn!(
+                        "{sessions} is open to anyone, but new znodes admit only this login and the identities in the root's \
+                         ACL: name all identities that share the root with `setAcl -R {}`",
+                        config.root
+                    );
+                }
+                protected.unwrap_or(open)
+            }
+            Err(zk::Error::NoNode) => match protect(client, &config.root, &sessions).await? {
+                Some(acls) => acls,
+                None => Self::Anyone.for_parent(client, &config.root).await?,
+            },
+            Err(error) => return Err(error),
         };
         let has_masked = named.extract_if(.., |acl| is_masked(acl)).count() > 0;
         let mut needs_login = true;
@@ -81,31 +91,35 @@ impl Access {
     }
 }
 
-/// If the root is open or missing, creates `sessions` for the client's login. Returns whether it has done so.
-async fn protect(client: &zk::Client, root: &str, sessions: &str) -> Result<bool, zk::Error> {
-    match client.get_acl(root).await {
-        Ok((acls, _)) if is_open(&acls) => {}
-        // Other applications may share the root's ancestors.
-        Err(zk::Error::NoNode) => {
-            if let Some((ancestors, _)) = root.rsplit_once('/').filter(|(ancestors, _)| !ancestors.is_empty())
-            {
-                match client
-                    .mkdir(ancestors, &zk::CreateMode::Persistent.with_acls(zk::Acls::anyone_all()))
-                    .await
-                {
-                    Ok(()) | Err(zk::Error::NoAuth) => {}
-                    Err(error) => return Err(error),
-                }
-            }
-        }
-        Ok(_) | Err(zk::Error::NoAuth) => return Ok(false),
+/// Returns the ACL that admits the client's login and the identities that the root names, and creates `sessions` with it
+/// if that is missing. Returns `None` if the client has no login.
+async fn protect(client: &zk::Client, root: &str, sessions: &str) -> Result<Option<Vec<Acl>>, zk::Error> {
+    let mut acls = match client.get_acl(root).await {
+        Ok((acls, _)) => acls,
+        Err(zk::Error::NoAuth) => Vec::new(),
+        Err(zk::Error::NoNode) => create_ancestors(client, root).await.map(|()| Vec::new())?,
         Err(error) => return Err(error),
-    }
-    let acls = Access::Creator.for_parent(client, root).await?;
+    };
+    let is_open = is_open(&acls);
+    acls.retain(|acl| !is_masked(acl) && !(is_open && acl.scheme() == "world"));
+    acls.extend_from_slice(&zk::Acls::creator_all());
+    // Servers refuse the ACL of a client without a login before they look at the znode or its parent.
     match client.mkdir(sessions, &zk::CreateMode::Persistent.with_acls(zk::Acls::new(&acls))).await {
-        // `InvalidAcl` means that the client has no login. The first heartbeat explains a `NoAuth`.
-        Err(zk::Error::InvalidAcl | zk::Error::NoAuth) => Ok(false),
-        created => created.map(|()| true),
+        Err(zk::Error::InvalidAcl) => Ok(None),
+        // If a `NoAuth` matters, the first heartbeat explains it.
+        Ok(()) | Err(zk::Error::NoAuth) => Ok(Some(acls)),
+        Err(error) => Err(error),
+    }
+}
+
+/// Creates the root's ancestors as open znodes, because other applications may share them.
+async fn create_ancestors(client: &zk::Client, root: &str) -> Result<(), zk::Error> {
+    let Some((ancestors, _)) = root.rsplit_once('/').filter(|(ancestors, _)| !ancestors.is_empty()) else {
+        return Ok(());
+    };
+    match client.mkdir(ancestors, &zk::CreateMode::Persistent.with_acls(zk::Acls::anyone_all())).await {
+        Err(zk::Error::NoAuth) => Ok(()),
+        created => created,
     }
 }
 

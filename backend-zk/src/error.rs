@@ -31,7 +31,8 @@ impl From<ClientError> for Error {
                  create, read, write and delete permissions",
             ),
             zk::Error::NoAuth => base.with_message(
-                "access to the root znode is denied for these credentials: put its owner's `user:password@` in the URL, or set another `root`",
+                "access to the root znode is denied for these credentials: put its owner's `user:password@` in the URL, or set another `root`. \
+                 To share the root, name all identities with `setAcl -R ROOT`",
             ),
             zk::Error::AuthFailed => base.with_message(
                 "the servers rejected the credentials. ZooKeeper 3.9.6 and later reject SASL with DIGEST-MD5 unless they are \

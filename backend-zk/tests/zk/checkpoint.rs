@@ -165,7 +165,11 @@ async fn a_sasl_login_creates_no_open_znode_under_any_root() {
         connector.with_sasl(SaslOptions::digest_md5("app", "secret")).connect(&servers).await
     };
     let (client, user) = (log_in(zk.authority()).await.unwrap(), AuthId::new("sasl", "app"));
+    let open = CreateMode::Persistent.with_acls(Acls::anyone_all());
     for (root, acl) in [
+        ("/readable-used", Some(Acl::new(Permission::ALL, user.clone()))),
+        ("/unreadable-used", Some(Acl::new(Permission::CREATE, user.clone()))),
+        ("/open-used", Some(Acl::new(Permission::ALL, AuthId::anyone()))),
         ("/readable", Some(Acl::new(Permission::ALL, user.clone()))),
         ("/unreadable", Some(Acl::new(Permission::CREATE, user.clone()))),
         ("/open", Some(Acl::new(Permission::ALL, AuthId::anyone()))),
@@ -175,11 +179,16 @@ async fn a_sasl_login_creates_no_open_znode_under_any_root() {
         if let Some(acl) = acl {
             client.create(root, b"", &CreateMode::Persistent.with_acls(Acls::new(&[acl]))).await.unwrap();
         }
+        // Release 0.1.0, or a process without a login, has left an open `.sessions`.
+        let was_used = root.ends_with("-used");
+        if was_used {
+            client.create(&format!("{root}/.sessions"), b"", &open).await.unwrap();
+        }
         let config: Config = format!("zk://{}?ttl=20s&root={root}", zk.authority()).parse().unwrap();
         let coordinator = Coordinator::connect(config.with_clients(log_in)).await.unwrap();
         let leader = campaign(&elector(&coordinator, "e"), "a").await;
         leader.save_checkpoint("saved").await.unwrap();
-        for path in [".sessions", ".checkpoints", ".checkpoints/e", "e"] {
+        for path in [".sessions", ".checkpoints", ".checkpoints/e", "e"].into_iter().skip(was_used.into()) {
             let (acls, _) = client.get_acl(&format!("{root}/{path}")).await.unwrap();
             assert_safe!(acls.iter().all(|acl| *acl.auth_id() == user), "{root}/{path}: {acls:?}");
         }

@@ -172,13 +172,13 @@ async fn a_certificate_login_creates_no_open_znode_under_a_protected_root() {
 }
 
 #[tokio::test(flavor = "multi_thread", worker_threads = 2)]
-async fn a_certificate_login_shares_an_open_root_only_if_its_sessions_znode_is_open() {
+async fn a_certificate_login_protects_its_checkpoints_under_an_open_root() {
     let certificates = Certificates::new("worker").unwrap();
     let zk = start_with(ZkOptions::new().tls(&certificates)).await;
     let stranger = zk.admin().await.unwrap();
-    for (root, is_shared) in [("/private", false), ("/shared", true)] {
+    for (root, has_open_sessions) in [("/unused", false), ("/used", true)] {
         stranger.create(root, b"").await.unwrap();
-        if is_shared {
+        if has_open_sessions {
             stranger.create(&format!("{root}/.sessions"), b"").await.unwrap();
         }
         let url = url(&zk.secure_endpoints()[0], &certificates, &certificates) + "&root=" + root;
@@ -186,10 +186,10 @@ async fn a_certificate_login_shares_an_open_root_only_if_its_sessions_znode_is_o
         let leader = campaign(&elector(&coordinator, "e"), "a").await;
         leader.save_checkpoint("saved").await.unwrap();
         let deleted = stranger.client().delete(&format!("{root}/.checkpoints/e"), None).await;
-        assert_safe!(deleted.is_ok() == is_shared, "{root}: {deleted:?}");
+        assert_safe!(deleted.is_err(), "{root}: {deleted:?}");
         match try_open(&format!("zk://{}?ttl=40s&root={root}", zk.authority())).await {
-            Ok(_) => assert!(is_shared),
-            Err(error) if is_shared => panic!("{error}"),
+            Ok(_) => assert!(has_open_sessions),
+            Err(error) if has_open_sessions => panic!("{error}"),
             Err(error) => assert_error(&error, ErrorKind::PermissionDenied, "To share a root"),
         }
     }
