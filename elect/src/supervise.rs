@@ -11,6 +11,7 @@
 //! Wherever these modules say `elect run`, the same applies to `elect cron`. It starts a new watchdog for
 //! each run, together with a witness process (see [`drain`]).
 
+mod alias;
 pub(crate) mod cgroup;
 pub(crate) mod checkpoint_socket;
 pub(crate) mod children;
@@ -24,7 +25,6 @@ pub(crate) mod grace;
 pub(crate) mod guardian;
 pub(crate) mod held_locks;
 pub(crate) mod input;
-mod loader;
 mod procfs;
 pub(crate) mod running;
 pub(crate) mod runtime_dir;

@@ -3,7 +3,8 @@
 //! `elect run` does the same, but `pkill -9 -f elect` kills it together with the watchdog. The kernel then kills only
 //! COMMAND itself, and COMMAND's children would keep working beside the next leader. So neither the guardian's name nor
 //! its command line mentions `elect` or COMMAND: it receives the watchdog's arguments in environment variables. And since
-//! `killall /usr/bin/elect` and `pidof` select processes by their executable, the guardian's is the dynamic [`Loader`].
+//! `killall /usr/bin/elect` and `pidof` select processes by their executable, the guardian runs through an
+//! [`Alias`](super::alias::Alias).
 
 use std::{
     env,
@@ -18,9 +19,9 @@ use rustix::process::{Signal, getpid, kill_process, setsid};
 use tokio::time::timeout;
 
 use super::{
+    alias::{Binary, Launch},
     children::{Children, exit_code},
     exec::own_binary,
-    loader::{Binary, Loader},
     signals::Signals,
 };
 use crate::{exit, options::Global, stderr};
@@ -33,7 +34,7 @@ const KILL_FOR: Duration = Duration::from_millis(250);
 pub(crate) struct Guardian {
     /// The number of the watchdog's arguments.
     arguments: usize,
-    /// The inherited descriptor of this binary, if the dynamic loader has started it.
+    /// The inherited descriptor of this binary, if it runs through an alias.
     binary: Option<RawFd>,
 }
 
@@ -43,11 +44,11 @@ fn variable(argument: usize) -> String {
 
 impl Guardian {
     /// Returns a `Command` that runs this binary with the arguments of `watchdog`, as the child of a guardian.
-    pub(super) fn command(watchdog: &Command, loader: Option<&Loader>, global: &Global) -> Command {
-        let mut guardian = loader.map_or_else(own_binary, Loader::command);
+    pub(super) fn command(watchdog: &Command, launch: Option<&Launch>, global: &Global) -> Command {
+        let mut guardian = launch.map_or_else(own_binary, Launch::command);
         guardian.arg0("guardian").args(global.json.then_some("--json"));
         guardian.arg("_guardian").arg(watchdog.get_args().len().to_string());
-        guardian.args(loader.map(|loader| loader.descriptor().to_string()));
+        guardian.args(launch.map(|launch| launch.descriptor().to_string()));
         guardian.envs(watchdog.get_args().enumerate().map(|(number, argument)| (variable(number), argument)));
         guardian
     }

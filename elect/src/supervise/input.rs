@@ -24,7 +24,10 @@ use tokio::{
     time::sleep,
 };
 
-use super::watchdog::{Order, Orders};
+use super::{
+    procfs::descriptor_path,
+    watchdog::{Order, Orders},
+};
 
 const CHUNK_BYTES: usize = 64 * 1024;
 
@@ -222,7 +225,7 @@ fn position(number: u32) -> Option<Position> {
     if flags.intersects(OFlags::CLOEXEC | OFlags::WRONLY | OFlags::RDWR) {
         return None;
     }
-    let path = format!("/proc/self/fd/{number}");
+    let path = descriptor_path(number);
     if !fs::metadata(&path).ok()?.file_type().is_fifo() {
         return field("pos:")?.parse().ok().map(Position::Offset);
     }

@@ -1,4 +1,4 @@
-//! Reads process groups and signal masks from `/proc`.
+//! Finds process groups, signal masks and open files in `/proc`.
 
 use std::{fmt::Display, fs};
 
@@ -21,4 +21,9 @@ pub(super) fn mask(field: &str) -> u64 {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let mask = |line: &str| u64::from_str_radix(line.strip_prefix(field)?.trim(), 16).ok();
     status.lines().find_map(mask).unwrap_or_default()
+}
+
+/// Returns the path through which this process can open one of its descriptors again.
+pub(super) fn descriptor_path(descriptor: impl Display) -> String {
+    format!("/proc/self/fd/{descriptor}")
 }

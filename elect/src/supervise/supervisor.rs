@@ -9,6 +9,7 @@ use election_core::backend::should_log;
 use rustix::process::Signal;
 
 use super::{
+    alias::Alias,
     checkpoint_socket::{self, CheckpointSocket},
     children::{Children, exit_code},
     drain::Drain,
@@ -16,7 +17,6 @@ use super::{
     ended::Ended,
     grace::Grace,
     input::Input,
-    loader::Loader,
     running::{Event, Limits, Running, reason_to_end},
     runtime_dir::RuntimeDir,
     session::{READS_PER_TTL, Session, SessionOptions},
@@ -43,6 +43,7 @@ pub(crate) struct Supervisor<'a> {
     supervision: &'a Supervision,
     /// The main child is the watchdog's [guardian](super::guardian), which ends in the same way as the watchdog.
     children: Children,
+    alias: Option<Alias>,
     dir: RuntimeDir,
     /// Set while a watchdog waits for the next run.
     next: Option<Channels>,
@@ -65,6 +66,7 @@ impl<'a> Supervisor<'a> {
             session,
             supervision,
             children: Children::adopt()?,
+            alias: Alias::find(),
             dir,
             next: None,
             input: Input::Inherited,
@@ -107,8 +109,11 @@ impl<'a> Supervisor<'a> {
         let Supervision { election, command, .. } = self.supervision;
         let session = self.session;
         let orders = Orders::new()?;
-        let loader = Loader::find();
-        let mut watchdog = Watchdog::command(&orders, session, command, loader.as_ref());
+        if self.alias.as_ref().is_some_and(Alias::is_gone) {
+            self.alias = Alias::find();
+        }
+        let launch = self.alias.as_ref().map(Alias::launch).transpose()?;
+        let mut watchdog = Watchdog::command(&orders, session, command, launch.as_ref());
         watchdog.env("ELECT_ELECTION", election.as_str()).env("ELECT_ID", session.candidate.id().as_str());
         // Only warn on failure: a COMMAND that uses no checkpoint must also run where sockets are forbidden.
         let checkpoint = CheckpointSocket::bind().inspect_err(|error| {

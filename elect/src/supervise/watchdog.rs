@@ -38,13 +38,14 @@ use tokio::{
 };
 
 use super::{
+    alias::Launch,
     children::{Children, exit_code},
     dead_session::{Proof, SessionFiles},
     deadline_file,
     exec::{Exec, own_program},
     grace::Stop,
     guardian::{Guardian, die},
-    loader::Loader,
+    procfs::descriptor_path,
     session::Session,
     signals::{Received, Signals},
 };
@@ -123,7 +124,7 @@ impl Orders {
 /// Creates a pipe, and returns a single descriptor that can both read and write it.
 fn both_ends() -> Result<OwnedFd> {
     let (reader, _writer) = pipe_with(PipeFlags::CLOEXEC)?;
-    let path = format!("/proc/self/fd/{}", reader.as_raw_fd());
+    let path = descriptor_path(reader.as_raw_fd());
     Ok(open(path, OFlags::RDWR | OFlags::CLOEXEC | OFlags::NONBLOCK, Mode::empty())?)
 }
 
@@ -156,12 +157,12 @@ impl Watchdog {
         orders: &Orders,
         session: &Session,
         command: &[OsString],
-        loader: Option<&Loader>,
+        launch: Option<&Launch>,
     ) -> Command {
         let mut watchdog = own_program("_watchdog", session.global);
         let pipes = [orders.writer.as_raw_fd(), orders.report.as_raw_fd()];
         watchdog.args(pipes.map(|pipe| pipe.to_string())).args([&session.dir, &session.file]);
-        Guardian::command(watchdog.arg("--").args(command), loader, session.global)
+        Guardian::command(watchdog.arg("--").args(command), launch, session.global)
     }
 
     pub(crate) async fn execute(self, global: &Global) -> Result<u8> {
