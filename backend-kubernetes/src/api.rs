@@ -18,7 +18,7 @@ use serde::de::{DeserializeOwned, IgnoredAny};
 use serde_json::{Value, json};
 use tokio::time::{Instant, sleep_until, timeout};
 
-use crate::client::{Client, Response};
+use crate::client::{Client, NewConnection, Response};
 use crate::config::Config;
 use crate::connection::Connection;
 use crate::error::{Failure, error, from_status, is_transient};
@@ -44,6 +44,7 @@ pub(crate) struct Api {
     /// The longest wait for `Retry-After`, so that one throttled request cannot cause the loss of a leadership.
     longest_pause: Duration,
     namespace_existed: Arc<AtomicBool>,
+    uses_new_connections: bool,
 }
 
 impl Api {
@@ -58,6 +59,7 @@ impl Api {
             resumes: Arc::new(Mutex::new(Instant::now())),
             longest_pause: config.timing().attempt_timeout,
             namespace_existed: Arc::default(),
+            uses_new_connections: false,
         })
     }
 
@@ -68,6 +70,13 @@ impl Api {
 
     pub(crate) fn with_timeout(&self, timeout: Duration) -> Self {
         Self { timeout, ..self.clone() }
+    }
+
+    /// Returns an `Api` that opens a connection for each request. If that fails, the open connections stay in use,
+    /// unless a certificate or the login is rejected: the address may then lead to a cluster with another CA.
+    pub(crate) fn on_new_connections(&self) -> Self {
+        // Another server may answer, whose `Retry-After` must not delay renewals.
+        Self { uses_new_connections: true, resumes: Arc::new(Mutex::new(Instant::now())), ..self.clone() }
     }
 
     /// Lists Leases with a linearizable read. Returns the Leases, and the revision at which they were read.
@@ -206,7 +215,10 @@ impl Api {
         request: Request,
         exchange: impl Fn(Client, crate::client::Request) -> F,
     ) -> Result<T> {
-        let request = request.map_err(|cause| Failure::Malformed(cause.into()).during(action))?;
+        let mut request = request.map_err(|cause| Failure::Malformed(cause.into()).during(action))?;
+        if self.uses_new_connections {
+            request.extensions_mut().insert(NewConnection);
+        }
         let outcome = match self.attempt(action, |client| exchange(client, request.clone())).await? {
             Err(cause) if cause.is_unauthenticated() => {
                 self.attempt(action, |client| exchange(client, request)).await?
@@ -227,11 +239,16 @@ impl Api {
             sleep_until(resumes).await;
         }
         let (generation, client) = self.connection.client().await?;
+        let replace_client = || {
+            if !self.uses_new_connections {
+                self.connection.replace(generation);
+            }
+        };
         let cause = match timeout(self.timeout, exchange(client)).await {
             Ok(Ok(response)) => return Ok(Ok(response)),
             Ok(Err(cause)) => cause,
             Err(_) => {
-                self.connection.replace(generation);
+                replace_client();
                 let why = format!("no response within {:?}", rounded(self.timeout));
                 return Err(error(
                     ErrorKind::Timeout,
@@ -239,8 +256,10 @@ impl Api {
                 ));
             }
         };
-        if cause.is_unauthenticated() {
-            self.connection.discard(generation);
+        match cause.is_unauthenticated() {
+            true if self.uses_new_connections => self.connection.replace(generation),
+            true => self.connection.discard(generation),
+            false => {}
         }
         match &cause {
             Failure::Status { code: 403, message } => {
@@ -248,14 +267,19 @@ impl Api {
                 self.check_ready().await.map_err(|error| error.with_source(forbidden.reason()))?;
             }
             Failure::Status { code: 401..500, .. } => {}
-            _ => self.connection.replace(generation),
+            _ => replace_client(),
         }
         Ok(Err(cause))
     }
 
     /// Makes the next request use a new connection, which a load balancer may send to another server.
     pub(crate) fn reconnect(&self) {
-        self.connection.replace_current();
+        self.connection.generation().into_iter().for_each(|generation| self.connection.replace(generation));
+    }
+
+    /// Like [`reconnect`](Self::reconnect), but does not use the open connections even while no new client is available.
+    pub(crate) fn disconnect(&self) {
+        self.connection.generation().into_iter().for_each(|generation| self.connection.discard(generation));
     }
 
     /// Returns the path of the Leases, followed by `rest`.

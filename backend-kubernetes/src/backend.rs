@@ -47,6 +47,7 @@ impl Backend for Kubernetes {
         let elections = Arc::new(Elections::new(api.clone(), config.timing()));
         Ok(Self {
             timing: config.timing(),
+            checks_address: config.check_address && config.client.is_none(),
             options: config.session,
             owner,
             watch: tokio::spawn(elections.clone().run()).abort_handle(),

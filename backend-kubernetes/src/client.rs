@@ -15,6 +15,10 @@ use http_body_util::combinators::UnsyncBoxBody;
 pub(crate) type Request = http::Request<Vec<u8>>;
 pub(crate) type Response = http::Response<UnsyncBoxBody<Bytes, BoxError>>;
 
+/// A request extension, which makes the built-in client open a connection for this request alone.
+#[derive(Clone)]
+pub(crate) struct NewConnection;
+
 type Sending = BoxFuture<'static, Result<Response, BoxError>>;
 
 #[derive(Clone)]

@@ -35,6 +35,7 @@ const SYNTAX: Syntax = Syntax::new(BACKEND, &["kubernetes"]).with_default_port(4
 /// | `context=NAME` | [`context`](Self::context) | the kubeconfig's current context |
 /// | `label=yes` | [`label`](Self::label) | `no` |
 /// | `pod=billing-0` | [`pod`](Self::pod) | the pod that the process runs in |
+/// | `check_address=no` | [`check_address`](Self::check_address) | `yes` |
 ///
 /// With `servers` and `ca`, neither a kubeconfig nor the pod's service account is used, unless `kubeconfig` or `context`
 /// is given: `kubernetes://h1:6443?ca=ca.pem&token_file=token&namespace=jobs`.
@@ -84,6 +85,10 @@ pub struct Config {
     pub label: bool,
     /// The pod to [`label`](Self::label), in [`namespace`](Self::namespace).
     pub pod: Option<String>,
+    /// Whether each session opens an extra connection twice per TTL, to detect that the server's address now leads to
+    /// another cluster. The session and its leaderships then end. This does not apply to a [client](Self::with_client)
+    /// that the application provides.
+    pub check_address: bool,
     /// The application's client, and its namespace.
     pub(crate) client: Option<(Opener, String)>,
 }
@@ -100,6 +105,7 @@ impl Default for Config {
             context: None,
             label: false,
             pod: None,
+            check_address: true,
             client: None,
         }
     }
@@ -137,6 +143,7 @@ impl Config {
             ..Self::default()
         };
         url.read("label", &mut config.label)?;
+        url.read("check_address", &mut config.check_address)?;
         url.read_session(&mut config.session)?;
         // Require a port. `kubernetes://jobs` most likely means a namespace, and treating it as a host name would
         // retry for ever.

@@ -111,10 +111,9 @@ impl Connection {
         state.wanted = state.wanted.max(generation + 1);
     }
 
-    /// Like `replace`, for the client that is in use.
-    pub(crate) fn replace_current(&self) {
-        let current = self.state.lock().current.as_ref().map(|(generation, _)| *generation);
-        current.into_iter().for_each(|generation| self.replace(generation));
+    /// Returns the generation of the client that is in use.
+    pub(crate) fn generation(&self) -> Option<usize> {
+        self.state.lock().current.as_ref().map(|(generation, _)| *generation)
     }
 
     /// Like `replace`, but also stops using the old client while the new one is being opened.

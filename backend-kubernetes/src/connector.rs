@@ -17,7 +17,7 @@ use kube::client::middleware::AuthLayer;
 use kube::config::AuthInfo;
 use tower::{Service, ServiceBuilder, ServiceExt};
 
-use crate::client::{Client, Opener, Request};
+use crate::client::{Client, NewConnection, Opener, Request};
 use crate::config::Config;
 use crate::error::{invalid, with_causes};
 use crate::kubeconfig::Cluster;
@@ -153,11 +153,18 @@ where
     C: Service<Uri, Future: Send + Unpin, Error: Into<BoxError>> + Clone + Send + Sync + 'static,
     C::Response: legacy::connect::Connection + hyper::rt::Read + hyper::rt::Write + Send + Unpin,
 {
+    let mut builder = legacy::Client::builder(TokioExecutor::new());
+    let pooled = builder.build(connector.clone());
+    let unpooled = builder.pool_max_idle_per_host(0).build(connector);
+    let send = move |request: http::Request<Full<Bytes>>| match request.extensions().get() {
+        Some(NewConnection) => unpooled.request(request),
+        None => pooled.request(request),
+    };
     let service = ServiceBuilder::new()
         .layer(config.base_uri_layer())
         .option_layer(auth)
         .layer(config.extra_headers_layer()?)
         .map_err(BoxError::from)
-        .service(legacy::Client::builder(TokioExecutor::new()).build::<_, Full<Bytes>>(connector));
+        .service_fn(send);
     Ok(Client::new(service, |service, request: Request| service.oneshot(request.map(Full::from))))
 }

@@ -142,6 +142,7 @@
 //! version, pass your own client instead. The version feature does not limit which servers this crate works with.
 //! The crate is tested on Kubernetes 1.33 and 1.34.
 
+mod address_check;
 mod api;
 mod backend;
 mod campaign;

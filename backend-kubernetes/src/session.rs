@@ -19,6 +19,7 @@ use election_core::clock::{BootClock, Instant};
 use election_core::{Candidate, Error, ErrorKind, LeadershipHandle, Operation, Result};
 use futures::future::join;
 
+use crate::address_check;
 use crate::api::{Api, retry};
 use crate::election::{Election, all, remove_records};
 use crate::error::{BACKEND, is_namespace_missing, is_over_quota};
@@ -222,6 +223,10 @@ impl SessionService for Kubernetes {
         }
         session.prove(sent);
         Ok(())
+    }
+
+    async fn watch(&self, session: &Arc<Session>) {
+        address_check::run(self, session).await;
     }
 
     async fn close(&self, session: Arc<Session>) -> Result<()> {

@@ -20,6 +20,7 @@ pub struct Kubernetes {
     pub(crate) api: Api,
     pub(crate) options: SessionOptions,
     pub(crate) timing: Timing,
+    pub(crate) checks_address: bool,
     /// The pod that owns the session Leases, so that Kubernetes deletes them together with the pod.
     pub(crate) owner: Option<OwnerReference>,
     pub(crate) elections: Arc<Elections>,

@@ -41,6 +41,7 @@ pub(crate) struct Elections {
     namespace_users: Users,
     is_watching_namespace: AtomicBool,
     added: Notify,
+    reconnected: Notify,
     /// The error that currently prevents watching, if any.
     failure: watch::Sender<Option<Error>>,
 }
@@ -87,6 +88,7 @@ impl Elections {
             namespace_users: Users::default(),
             is_watching_namespace: false.into(),
             added: Notify::new(),
+            reconnected: Notify::new(),
             failure: watch::Sender::new(None),
         }
     }
@@ -164,6 +166,12 @@ impl Elections {
         }
     }
 
+    /// Moves the watch and all later requests to new connections.
+    pub(crate) fn reconnect(&self) {
+        self.api.reconnect();
+        self.reconnected.notify_waiters();
+    }
+
     pub(crate) fn failures(&self) -> watch::Receiver<Option<Error>> {
         self.failure.subscribe()
     }
@@ -204,6 +212,7 @@ impl Elections {
             tokio::select! {
                 () = self.keep_watching(selector) => {}
                 () = self.no_longer_fits(selector) => {}
+                () = self.reconnected.notified() => {}
             }
         }
     }

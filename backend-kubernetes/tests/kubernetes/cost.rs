@@ -8,10 +8,11 @@ use crate::support::{
 };
 use crate::tap::Tap;
 
-/// With the default TTL, one request per TTL amounts to four requests per minute.
+/// With the default TTL, one request per TTL amounts to four requests per minute. One of the reads checks that the watch
+/// does not lag. A [`Tap`] provides its own client, so it does not check the address.
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "extended: measures resource use"]
-async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Result<()> {
+async fn a_candidate_sends_three_writes_and_at_most_three_reads_in_a_ttl() -> Result<()> {
     let admin = namespace().await?;
     let connect = || Tap::connect(&admin, "");
     let (first, second, third, watching) = tokio::try_join!(connect(), connect(), connect(), connect())?;
@@ -22,7 +23,7 @@ async fn a_candidate_sends_three_writes_and_at_most_two_reads_in_a_ttl() -> Resu
     session_leases(&admin, 2).await?;
 
     let began = Instant::now();
-    let budgets = [(&first, 3, 2), (&second, 3, 2), (&third, 3, 2), (&watching, 0, 0)];
+    let budgets = [(&first, 3, 3), (&second, 3, 3), (&third, 3, 3), (&watching, 0, 1)];
     budgets.iter().for_each(|(tap, ..)| drop(tap.take()));
     renewed(&leader, 12).await?;
     let sent = budgets.map(|(tap, ..)| tap.take_verbs());

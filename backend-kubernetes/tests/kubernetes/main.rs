@@ -6,6 +6,7 @@
 mod adapter;
 mod checkpoint;
 mod cost;
+mod moved_address;
 mod odd_leases;
 mod pods;
 mod proxies;
