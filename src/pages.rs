@@ -26,14 +26,10 @@ pub mod guide {
     pub mod crashes {}
     #[doc = page!("crontab.md")]
     pub mod crontab {}
-    #[doc = page!("from-advisory-lock.md")]
-    pub mod from_advisory_lock {}
-    #[doc = page!("from-kube-leader-election.md")]
-    pub mod from_kube_leader_election {}
-    #[doc = page!("from-kube-lease-manager.md")]
-    pub mod from_kube_lease_manager {}
-    #[doc = page!("from-set-nx.md")]
-    pub mod from_set_nx {}
+    #[doc = page!("from-a-lock.md")]
+    pub mod from_a_lock {}
+    #[doc = page!("from-kube.md")]
+    pub mod from_kube {}
     #[doc = page!("kubernetes.md")]
     pub mod kubernetes {}
     #[doc = page!("migration-lock.md")]

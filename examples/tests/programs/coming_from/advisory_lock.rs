@@ -1,4 +1,4 @@
-//! A leader that also holds an advisory lock. See `docs/guide/from-advisory-lock.md`.
+//! A leader that also holds an advisory lock. See `docs/guide/from-a-lock.md`.
 
 use std::time::Duration;
 

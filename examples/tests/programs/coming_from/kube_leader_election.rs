@@ -1,4 +1,4 @@
-//! A flag in the Lease of kube-leader-election. See `docs/guide/from-kube-leader-election.md`.
+//! A flag in the Lease of kube-leader-election. See `docs/guide/from-kube.md`.
 
 use std::time::Duration;
 

@@ -1,4 +1,4 @@
-//! A task in the Lease of kube-lease-manager. See `docs/guide/from-kube-lease-manager.md`.
+//! A task in the Lease of kube-lease-manager. See `docs/guide/from-kube.md`.
 
 use std::time::Duration;
 

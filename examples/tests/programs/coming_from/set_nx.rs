@@ -1,4 +1,4 @@
-//! A leader that also holds a key of `SET NX PX`. See `docs/guide/from-set-nx.md`.
+//! A leader that also holds a key of `SET NX PX`. See `docs/guide/from-a-lock.md`.
 
 use std::time::Duration;
 
