@@ -194,11 +194,11 @@ pub async fn revoker(url: &str) -> Result<revoke::Revoker> {
 #[cfg(doctest)]
 #[doc = include_str!("../README.md")]
 #[doc = include_str!("../docs/fencing.md")]
-#[doc = include_str!("../docs/operations.md")]
+#[doc = include_str!("../docs/checkpoints.md")]
 #[doc = include_str!("../docs/shards.md")]
 #[doc = include_str!("../docs/who-leads.md")]
 struct Documents;
 
 #[cfg(all(doctest, feature = "schedule"))]
-#[doc = include_str!("../docs/once.md")]
-struct Once;
+#[doc = include_str!("../docs/jobs.md")]
+struct Jobs;

@@ -1,4 +1,4 @@
-# Runs the CI checks for each change. This workflow has passed actionlint, and has not run on GitHub yet.
+# Runs the CI checks for each change.
 name: CI
 
 on:

@@ -1,5 +1,4 @@
 # Runs one command as root, with the setup shared by CI checks and extended tests. `cargo xtask` installs the servers.
-# This workflow has passed actionlint, and has not run on GitHub yet.
 name: Run on Debian
 
 on:

@@ -1,5 +1,4 @@
 # Runs the checks that are too slow to run for each change, or that can fail without a code change.
-# This workflow has passed actionlint, and has not run on GitHub yet.
 name: Nightly
 
 on:

@@ -128,8 +128,8 @@
 //! - Each save of the checkpoint is sent to all watchers of the Lease, and makes their concurrent writes fail. So a
 //!   leader that saves continuously pauses for at least 200 ms every 2.5 s. Joins and transfers may have to wait for
 //!   that pause.
-//! - Deleting the Lease deletes the checkpoint. Loading a checkpoint detects neither a deletion nor the restore of
-//!   a backup.
+//! - Deleting the Lease deletes the checkpoint. Only a process that has seen the checkpoint notices that. It restores
+//!   the checkpoint, flagged as possibly stale.
 //! - The queue is limited to 160 KiB: at least 250 waiting candidates, and about 1,500 with short ids and values. If a
 //!   candidate joins with a value of more than 256 bytes, the value is kept in a separate Lease while it waits. The
 //!   leader's value is sent to every candidate with each renewal, so keep it small.

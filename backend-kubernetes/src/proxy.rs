@@ -1,7 +1,7 @@
 //! [`Proxy`]: the proxy through which `kubectl` would reach a server.
 //!
-//! This module follows Go's rules, as `kubectl` does. kube and hyper both differ: kube compares `NO_PROXY` with the
-//! proxy's address, and hyper does not support ports in `NO_PROXY`.
+//! This module follows Go's rules, as `kubectl` does. kube chooses a proxy only for a kubeconfig's server, and so
+//! neither in a pod nor for the servers in our URL. hyper does not support ports in `NO_PROXY`.
 
 use std::net::IpAddr;
 

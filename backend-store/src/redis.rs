@@ -14,7 +14,8 @@
 //! - A proxy routes requests to two primaries.
 //!
 //! The application's checkpoints are refused unless the server is durable, or the URL has `accept_data_loss=yes`.
-//! Durable means `appendonly yes`, `appendfsync always`, no `allkeys` eviction policy and no replicas.
+//! Durable means `appendonly yes`, `appendfsync always`, `no-appendfsync-on-rewrite no`, no `allkeys` eviction policy
+//! and no replicas.
 //!
 //! This is the minimal ACL for the default root, `election`. A database other than 0 also needs `+select`, and
 //! checkpoints need `+config|get`, which reveals whether the server is durable.

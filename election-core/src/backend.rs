@@ -1,5 +1,5 @@
 //! The traits that a backend implements, and helpers for implementing them. For a walkthrough, see
-//! `docs/backends.md` in the repository.
+//! `docs/writing-a-backend.md` in the repository.
 //!
 //! **This module is exempt from semantic versioning.** It may change in any release, so a backend must depend
 //! on an exact version of this crate. Applications do not need this module.

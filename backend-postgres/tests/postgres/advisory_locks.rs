@@ -1,4 +1,4 @@
-//! Demonstrates the flaws of an election built on `pg_try_advisory_lock`. `docs/choosing.md` refers to these
+//! Demonstrates the flaws of an election built on `pg_try_advisory_lock`. `docs/backends/postgres.md` refers to these
 //! tests.
 
 use anyhow::{Result, ensure};

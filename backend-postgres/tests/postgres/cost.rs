@@ -94,7 +94,7 @@ async fn a_join_that_was_never_sent_is_not_withdrawn() -> Result<()> {
     Ok(())
 }
 
-/// `docs/choosing.md` quotes the measurements that this test prints.
+/// `docs/backends/postgres.md` quotes the measurements that this test prints.
 #[tokio::test]
 #[ignore = "extended: measures resource use"]
 async fn holding_a_thousand_elections_takes_as_many_requests_and_writes_as_holding_one() -> Result<()> {
@@ -121,7 +121,7 @@ async fn holding_a_thousand_elections_takes_as_many_requests_and_writes_as_holdi
     Ok(())
 }
 
-/// `docs/choosing.md` quotes the measurements that this test prints.
+/// `docs/backends/postgres.md` quotes the measurements that this test prints.
 #[tokio::test]
 #[ignore = "extended: measures resource use"]
 async fn waiting_in_a_thousand_elections_takes_as_many_requests_and_writes_as_waiting_in_one() -> Result<()> {

@@ -90,7 +90,7 @@ async fn the_documented_acl_is_enough_and_each_part_is_needed(options: RedisOpti
     let mut docs = include_str!("../../src/redis.rs").lines();
     let acl =
         docs.find_map(|line| line.strip_prefix("//! ACL SETUSER app on >PASSWORD ")).context("no ACL")?;
-    assert!(std::fs::read_to_string("../docs/operations.md")?.contains(acl), "the docs have two ACLs");
+    assert!(std::fs::read_to_string("../docs/backends/redis.md")?.contains(acl), "the docs have two ACLs");
     // Do not test `resetchannels` as a required part, because only Redis 6.2 needs it.
     let acl = &acl.replace("resetchannels ", "");
     for missing in acl.split(' ').chain(["nothing"]) {

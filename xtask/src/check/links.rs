@@ -16,9 +16,6 @@ const WORDS_OF_A_TEST: usize = 6;
 /// A test with fewer words than this may share its name with a method or a parameter.
 const WORDS_OF_A_SHORT_TEST: usize = 3;
 
-/// The page whose subject is tests. Its tables may name them.
-const PAGE_ABOUT_TESTS: &str = "docs/verification.md";
-
 /// The file that gives each page of the guide a module in rustdoc.
 const GUIDE_MODULES: &str = "src/pages.rs";
 
@@ -81,26 +78,16 @@ impl<'a> Names<'a> {
     fn problems(&self, file: &str, markdown: &str) -> Vec<String> {
         let mut missing = Vec::new();
         let mut misplaced = Vec::new();
-        let mut may_name_tests = false;
         for (event, range) in Parser::new_ext(markdown, Options::ENABLE_TABLES).into_offset_iter() {
             let text = &markdown[range];
             match event {
-                Event::Start(Tag::Table(_)) => may_name_tests = file == PAGE_ABOUT_TESTS,
-                Event::End(TagEnd::Table) => may_name_tests = false,
                 Event::Start(Tag::HtmlBlock) | Event::InlineHtml(_) => {
                     let is_evidence = text.trim_start().starts_with("<!-- tested by");
                     let quoted = text.split('`').skip(1).step_by(2);
                     missing
                         .extend(quoted.filter(|name| (is_evidence || self.is_test(name)) && !self.has(name)));
                 }
-                Event::Code(_) => {
-                    let tests = words(text).filter(|word| self.is_test(word));
-                    if may_name_tests {
-                        missing.extend(tests.filter(|test| !self.has(test)));
-                    } else {
-                        misplaced.extend(tests);
-                    }
-                }
+                Event::Code(_) => misplaced.extend(words(text).filter(|word| self.is_test(word))),
                 _ => {}
             }
         }
@@ -222,14 +209,6 @@ mod tests {
         let others =
             "`lead_until_done`, `election_job_tick_in_future_total`\n```sh\ncargo test we_take_turns\n```";
         assert_eq!(problems("page.md", others), [""; 0]);
-    }
-
-    #[test]
-    fn the_page_about_tests_may_name_them_in_tables_only() {
-        let table = |name: &str| format!("| a |\n| - |\n| `{name}` |\n\n");
-        assert_eq!(problems(PAGE_ABOUT_TESTS, &table(LAW)), [""; 0]);
-        assert_eq!(problems(PAGE_ABOUT_TESTS, &table(&format!("{LAW}_gone"))).len(), 1);
-        assert_eq!(problems(PAGE_ABOUT_TESTS, &format!("{}See `{LAW}`.", table(LAW))).len(), 1);
     }
 
     #[test]

@@ -1,5 +1,5 @@
 //! The maintenance events, the checks, and the known exceptions where a backend cannot pass a check.
-//! `docs/operations.md` shows them as a table.
+//! `docs/maintenance.md` shows them as a table.
 
 use testkit::Backend::{self, *};
 
@@ -134,7 +134,7 @@ fn the_documented_table_is_the_tested_one() {
         table += &format!("| {title} | {} |\n", cells.join(" | "));
     }
     assert!(
-        include_str!("../../../../docs/operations.md").contains(&table),
-        "docs/operations.md must have:\n{table}"
+        include_str!("../../../../docs/maintenance.md").contains(&table),
+        "docs/maintenance.md must have:\n{table}"
     );
 }
